@@ -89,7 +89,7 @@ func TestLateRecordsAreNeverMissedAndNeverComeBack(t *testing.T) {
 		}},
 		"a view of many shards": {last, func(t *testing.T, e store) uint64 {
 			v := result(e.OpenMultiView([]*base.Descriptor{left}))(t)
-			stamp := result(v.Stamp(9))(t)
+			stamp := result(v.Applied(9))(t).Stamp
 			return result(stamp, v.Close())(t)
 		}},
 		"a stamped page": {last, func(t *testing.T, e store) uint64 {

@@ -462,7 +462,7 @@ func TestADeposedCoordinatorCommitsNoRound(t *testing.T) {
 	})
 }
 
-func TestARestoreToAPointGoesOnAtAnotherNodeButNotOverOtherRows(t *testing.T) {
+func TestAnInterruptedReplayServesNoRowsUntilAnyCallerFinishesIt(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newArchiveStorage(t).startCluster(t, "p", 3, 2, nil)
 		c.put(0, "a", "in the backup")
@@ -475,11 +475,31 @@ func TestARestoreToAPointGoesOnAtAnotherNodeButNotOverOtherRows(t *testing.T) {
 			t.Fatalf("the restore has ended with %v: %v", last, err)
 		}
 		c.s3.SetHook(nil)
-		if _, err := c.restoreAt(at, "r/"); !errors.Is(err, admin.ErrConflict) {
-			t.Errorf("another caller's restore over the rows: %v", err)
-		}
+		_, err := c.db.All().Get(testContext(t), []byte("r/000-a"))
+		wantErrorWith(t, "a row of the base", err, "restore of these keys is not finished")
+		req.Token = "second"
 		c.procs[1].mustRestore(req)
 		wantRows(t, "the resumed restore", c.scan("r/"), c.scan("k"))
+	})
+}
+
+func TestAStandbyServesNoReadsBeforeItsFirstRestorePoint(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		storage := newArchiveStorage(t)
+		source, standby := storage.startCluster(t, "p", 1, 1, nil), storage.startCluster(t, "s", 1, 1, nil)
+		source.put(0, "a", "in the backup")
+		source.startArchive(continuousSchedule())
+		source.put(0, "b", "in the archive")
+		source.awaitPoint()
+		storage.s3.SetHook(denyChanges)
+		follow := &pb.RestoreRequest{Url: s3URL, Follow: true}
+		_, _ = standby.procs[0].restoreUntil(follow, func(p *pb.RestoreResponse) bool { return p.Phase == "replaying" })
+		_, err := standby.db.All().Get(testContext(t), []byte("k000-a"))
+		wantErrorWith(t, "a row of the base", err, "restore of these keys is not finished")
+		storage.s3.SetHook(nil)
+		standby.awaitStatus("the end of the error", func(s *pb.BackupCatalog) bool { return s.Standby.Error == "" })
+		standby.procs[0].mustRestore(follow)
+		wantRows(t, "the standby", standby.scan("k"), source.scan("k"))
 	})
 }
 
@@ -528,6 +548,10 @@ func TestAStandbyTakesOverAfterTheLossOfItsSource(t *testing.T) {
 		standby = standby.loseQuorums()
 		if again := testutil.Result(standby.admin.Promote(testContext(t), true))(t); again.Epoch <= promoted.Epoch {
 			t.Errorf("the keys were not opened again after a recovery: %v", again)
+		}
+		testutil.Result(standby.admin.AbandonRestore(testContext(t), ""))(t)
+		if standby.scan("k")["k002-y"] != "open" {
+			t.Error("opening the keys of a lost restore has deleted rows")
 		}
 	})
 }

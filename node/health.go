@@ -65,6 +65,10 @@ func (n *Node) addHealthChecks() {
 	add("log", health.Finding, ofMember(func(*member) result { return health.WriteAheadLog(n.eng.WALStatus(), !s.NoOverlap) }))
 	add("backups", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.backups.Trouble(), m.backups.Warning()) }))
 	add("standby", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.restores.Trouble(), m.restores.Warning()) }))
+	add("restores", health.Finding, ofMember(func(m *member) result {
+		warning, trouble := m.restores.CheckUnfinished(m.leadsMeta)
+		return health.FailOrWarn(trouble, warning)
+	}))
 	add("reaches others", health.Metric, ofMember(func(m *member) result {
 		return health.ReachesOthers(m.reachability.ReachesOthers())
 	}))

@@ -50,6 +50,7 @@ func newBackups(m *member) *backups.Service {
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Status,
+		Restores: restore.Unfinished,
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
 		Governor: m.n.governor, Clock: m.clock, Earliest: m.clock.Earliest(), Logger: m.log, Registerer: m.n.reg,
 	})
@@ -99,6 +100,19 @@ func (s restoreService) Promote(ctx context.Context, req *pb.PromoteRequest) (*p
 		return nil, err
 	}
 	return m.restores.Promote(ctx, req)
+}
+
+// AbandonRestore implements RestoreService.
+func (s restoreService) AbandonRestore(ctx context.Context, req *pb.AbandonRestoreRequest) (*pb.AbandonRestoreResponse, error) {
+	m, err := s.n.needMember()
+	if err != nil {
+		return nil, err
+	}
+	resp, err := m.restores.AbandonRestore(ctx, req)
+	if err == nil {
+		m.addEvent(eventlog.Abandoned(resp.Restore))
+	}
+	return resp, err
 }
 
 // restore runs a restore, and adds its outcome to the event log unless it was rejected before it began.

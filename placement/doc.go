@@ -34,6 +34,7 @@
 //	'q'             id of the last recovery of lost quorums (node/internal/recovery)
 //	'r'             placement rules
 //	't' restore     the ingestions and the replay of an unfinished restore (node/restore)
+//	'T' restore     the closed target of an unfinished restore (node/restore)
 //	'S' standby     how far the cluster has followed an archive (node/restore)
 //	'R' epoch       the highest epoch of a replay (node/restore)
 //	'v'             the cluster's version

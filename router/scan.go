@@ -15,8 +15,10 @@ import (
 type ScanOptions struct {
 	Reverse  bool // from the highest key down
 	KeysOnly bool
-	Limit    int  // rows, 0: no limit
-	Prefetch bool // fetch the next page while the caller works on this one
+	// Restoring also reads the keys of an unfinished restore; see wire.FlagRestoring.
+	Restoring bool
+	Limit     int  // rows, 0: no limit
+	Prefetch  bool // fetch the next page while the caller works on this one
 	// Parallel is how many shards may be read at the same time, ahead of the caller; 0 or 1: one after the other.
 	Parallel int
 	// Budget bounds the rows that wait for the caller when Parallel is set, in bytes. Default 8 MiB. One page of the shard
@@ -161,6 +163,9 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	}
 	if c.o.KeysOnly {
 		op.Flags |= wire.FlagKeysOnly
+	}
+	if c.o.Restoring {
+		op.Flags |= wire.FlagRestoring
 	}
 	if c.stamps {
 		op.Flags |= wire.FlagStamps

@@ -38,6 +38,7 @@
 //	boundary.go, split.go             commands that change more than one shard; splits
 //	merge.go                          merges                                                merges
 //	ingest.go                         bulk loading of staged tables                         ingestions
+//	restoring.go                      keeps readers away from unfinished restores
 //	snapshot.go                       sending and installing Raft snapshots                 installs
 //	compact.go, catchup.go            Raft log truncation; followers that lag
 //	fault.go, verify.go               stopping damaged replicas; comparing checksums        faults

@@ -102,10 +102,12 @@ func (l *locks) announce(r *replica) {
 	r.removed.Store(r.machine.Removed())
 	l.shared.NoteStamp(r.machine.Stamp())
 	r.isolation.Announce(r.machine.Parts())
+	r.announceRestoring()
 }
 
 // publish makes the announced records the ones that readers go by, and reports whether there were any.
 func (l *locks) publish(r *replica) bool {
+	r.publishRestoring()
 	changed := r.isolation.Publish()
 	if changed {
 		l.countParts(r)

@@ -156,6 +156,7 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 	if refusal, ok = r.isolation.Enter(&gate, op); !ok {
 		return refusal, false
 	}
+	restoring := r.restoring.Load()
 	if op.Code == wire.OpGet { // the look-up is its own view
 		h, out, _, err := s.engine.Get(op.Key, f.out)
 		gate.Opened()
@@ -169,6 +170,9 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 	}
 	if refusal, ok = r.checkView(op, epoch, f.err); !ok {
 		return refusal, false
+	}
+	if r.hidesResult(op, f, restoring) {
+		return answerText(wire.Invalid, wire.RestoringText), false
 	}
 	if !gate.Free() {
 		if refusal, ok = gate.Check(f.span(op), f.newest); !ok && op.Past == wire.Recheck {

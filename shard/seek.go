@@ -10,12 +10,13 @@ import (
 type SeekFunc = func(key []byte) (row wire.Row, ok bool)
 
 // SeekRows lets use read many rows within the range of a scan, from one view of what the replica has applied. That costs less than a Read
-// for each. SeekRows does not call use if the replica cannot serve the scan, or if a row of the range is locked.
+// for each. SeekRows does not call use if the replica cannot serve the scan, or if a row of the range is locked or being restored.
 func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 	r := s.replicas.serving(scan.Shard)
 	if r == nil || r.faulted.Load() != nil || scan.Code != wire.OpScan || scan.Past != wire.Present || scan.Validate() != nil {
 		return
 	}
+	restoring := r.restoring.Load()
 	var gate isolation.Gate
 	epoch := r.desc.Load().Epoch.Version
 	if _, ok := r.isolation.Enter(&gate, scan); !ok {
@@ -35,6 +36,9 @@ func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 		return
 	}
 	if _, ok := gate.Check(scan.Span(), 0); !ok {
+		return
+	}
+	if restoring.meets(scan.Span()) || r.restoring.Load().meets(scan.Span()) {
 		return
 	}
 	var answer []byte

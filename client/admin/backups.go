@@ -128,6 +128,15 @@ func (c *Client) Promote(ctx context.Context, force bool) (*sharddv1.ReplayState
 	return resp.GetStandby(), err
 }
 
+// AbandonRestore gives up an unfinished restore, whose id BackupStatus shows. It deletes the rows that were restored, unless they are
+// complete, and opens the target to clients. It fails with ErrNotFound if there is no such restore.
+func (c *Client) AbandonRestore(ctx context.Context, id string) (*sharddv1.ReplayState, error) {
+	resp, err := call(ctx, c, "abandon restore", storage, func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.AbandonRestoreResponse, error) {
+		return sharddv1.NewRestoreServiceClient(cc).AbandonRestore(ctx, &sharddv1.AbandonRestoreRequest{RestoreId: id})
+	})
+	return resp.GetRestore(), err
+}
+
 // RemoveBackupSchedule removes a schedule, or fails with ErrNotFound. Its backups stay.
 func (c *Client) RemoveBackupSchedule(ctx context.Context, name string) error {
 	_, err := askBackups(ctx, c, "remove backup schedule", change, backupClient.RemoveBackupSchedule, &sharddv1.RemoveBackupScheduleRequest{Name: name})
@@ -145,13 +154,13 @@ const (
 // over.
 //
 // The restore stops when ctx ends. On an error, Restore also returns the last progress, or nil. To resume, repeat the request
-// with the BackupId of that progress. Restore never overwrites a row: it fails with ErrConflict if the target is not empty.
+// with the BackupId of that progress. Clients can neither read nor write the target until then, or until AbandonRestore.
+// Restore never overwrites a row: it fails with ErrConflict if the target is not empty.
 //
 // With req.WithConfiguration, it also applies the access document, the placement rules and the cluster settings of the backup. It
 // fails with ErrConflict before it changes anything if they cannot be applied, or if the backup has none.
 //
-// With req.At it restores a point of the archive at the URL. To resume that, also repeat the At of the progress, and set
-// req.Resume or repeat req.Token.
+// With req.At it restores a point of the archive at the URL. To resume that, also repeat the At of the progress.
 //
 // With req.Follow the cluster becomes a standby, which goes on replaying the archive until Promote.
 func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, progress func(*sharddv1.RestoreResponse)) (

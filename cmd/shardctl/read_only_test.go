@@ -44,7 +44,7 @@ var obstructed = []string{"unsafe recover-quorum --failed n4 --dry-run", "shards
 // changing has the commands that always change something.
 var changing = []string{
 	"add", "cas", "del", "put", "init", "bench ycsb load", "bench ycsb run",
-	"backup cancel", "backup create", "backup delete", "backup promote", "backup schedule remove", "backup schedule set",
+	"backup abandon", "backup cancel", "backup create", "backup delete", "backup promote", "backup schedule remove", "backup schedule set",
 	"balance pause", "balance resume", "jobs cancel", "views close", "shards thaw", "shards transfer-leader",
 	"keyspace activate", "keyspace create", "keyspace delete", "keyspace set",
 	"nodes reclaim", "nodes recommission", "nodes remove", "nodes shrink", "nodes undrain",

@@ -383,10 +383,7 @@ func (d *drill) interruptRestore() {
 	_, err := d.target.admin.Restore(ctx, &pb.RestoreRequest{Url: archiveURL, At: at}, progress)
 	d.bucket.set(bucketFault{})
 	if err != nil { // a point needs no changes if it directly follows its base
-		if _, err := d.target.admin.Restore(d.Context(), &pb.RestoreRequest{Url: archiveURL, At: at}, nil); !strings.Contains(fmt.Sprint(err), "--resume") {
-			d.Fatalf("the repeated restore ends with %v", err)
-		}
-		_, err = d.restore(&pb.RestoreRequest{At: at, Resume: true})
+		_, err = d.restore(&pb.RestoreRequest{At: at})
 		d.target.must("resume the restore", err)
 	}
 	d.target.close()

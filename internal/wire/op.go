@@ -44,6 +44,8 @@ const (
 	FlagResent uint8 = 1 << 6
 	// FlagNoWait has a Prepare refused that would have to wait for a lock. It shares its bit with FlagResent.
 	FlagNoWait uint8 = 1 << 6
+	// FlagRestoring lets a Scan read the keys of an unfinished restore. It needs cluster version 8, and shares its bit with FlagResent.
+	FlagRestoring uint8 = 1 << 6
 	// FlagStamps has the answer of a Get or Scan end with Stamps.
 	FlagStamps uint8 = 1 << 7
 )

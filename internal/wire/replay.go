@@ -11,25 +11,37 @@ import (
 // epoch of its sender. A shard that has seen a higher epoch responds with ConditionFailed. Otherwise it applies those parts of the
 // steps that lie in its range, and the payload of its response is the end of that range.
 //
-//	u64 floor | u8 1 if it sets the closed span | uvarint length, start | uvarint length, end | steps
+//	u64 floor | u8 action | uvarint length, start | uvarint length, end | steps
 type Replay struct {
 	// Floor is below the version that the rows get.
 	Floor uint64
-	// SetsClosed makes Closed the keys that only a replay may write. An empty span opens all keys.
-	SetsClosed bool
-	Closed     Span
+	// Action says what happens to Keys.
+	Action ReplayAction
+	Keys   Span
 	// Steps are puts and deletions without conditions. There may be none.
 	Steps []byte
 }
 
+// ReplayAction changes which keys of a shard clients may use.
+type ReplayAction uint8
+
+// The actions. BeginRestore and EndRestore need cluster version 8.
+const (
+	NoAction ReplayAction = 0
+	// SetClosed makes the keys the only ones that clients cannot write. An empty span opens all keys.
+	SetClosed ReplayAction = 1
+	// BeginRestore adds the keys to those that clients can neither read nor write, and EndRestore removes them again.
+	BeginRestore ReplayAction = 2
+	EndRestore   ReplayAction = 3
+)
+
+// RestoringText is the error of a client that uses keys between BeginRestore and EndRestore.
+const RestoringText = "a restore of these keys is not finished, so they cannot be read or written yet: see `shardctl backup status`"
+
 // Append encodes the replay at the end of b.
 func (r *Replay) Append(b []byte) []byte {
-	var sets byte
-	if r.SetsClosed {
-		sets = 1
-	}
-	b = append(binary.BigEndian.AppendUint64(b, r.Floor), sets)
-	for _, bound := range [...][]byte{r.Closed.Start, r.Closed.End} {
+	b = append(binary.BigEndian.AppendUint64(b, r.Floor), byte(r.Action))
+	for _, bound := range [...][]byte{r.Keys.Start, r.Keys.End} {
 		b = append(binary.AppendUvarint(b, uint64(len(bound))), bound...)
 	}
 	return append(b, r.Steps...)
@@ -39,9 +51,9 @@ func (r *Replay) Append(b []byte) []byte {
 func DecodeReplay(b []byte) (Replay, error) {
 	in := Reader{Rest: b}
 	r := Replay{Floor: in.Fixed(8)}
-	sets := in.Fixed(1)
-	r.SetsClosed, r.Closed = sets == 1, Span{Start: in.Bytes(), End: in.Bytes()}
-	if in.Err != nil || sets > 1 || int64(r.Floor) < 0 || max(len(r.Closed.Start), len(r.Closed.End)) > base.MaxKeySize+1 {
+	r.Action = ReplayAction(in.Fixed(1))
+	r.Keys = Span{Start: in.Bytes(), End: in.Bytes()}
+	if in.Err != nil || r.Action > EndRestore || int64(r.Floor) < 0 || max(len(r.Keys.Start), len(r.Keys.End)) > base.MaxKeySize+1 {
 		return Replay{}, fmt.Errorf("%s has an invalid header: %w", OpReplay, ErrInvalid)
 	}
 	r.Steps = in.Rest
@@ -62,4 +74,31 @@ func validateReplay(o *Op) error {
 		}
 	}
 	return nil
+}
+
+// PackedSpans is Spans as a value that can be compared and stored. The empty string has no keys.
+//
+//	for each span: uvarint length, start | uvarint length, end
+type PackedSpans string
+
+// Pack returns a copy of the set.
+func (ss Spans) Pack() PackedSpans {
+	var b []byte
+	for _, s := range ss {
+		b = append(binary.AppendUvarint(b, uint64(len(s.Start))), s.Start...)
+		b = append(binary.AppendUvarint(b, uint64(len(s.End))), s.End...)
+	}
+	return PackedSpans(b)
+}
+
+// Unpack returns the set. It leaves out a truncated span, so the result packs to p only if p is whole.
+func (p PackedSpans) Unpack() (ss Spans) {
+	for in := (Reader{Rest: []byte(p)}); len(in.Rest) > 0; {
+		s := Span{Start: in.Bytes(), End: in.Bytes()}
+		if in.Err != nil {
+			break
+		}
+		ss = append(ss, s)
+	}
+	return ss
 }

@@ -101,6 +101,32 @@ func (ss Spans) Meets(other Spans) bool {
 	return false
 }
 
+// Within returns the keys of the set that lie in [lo, hi).
+func (ss Spans) Within(lo, hi []byte) (out Spans) {
+	for _, s := range ss {
+		if part, ok := s.Within(lo, hi); ok {
+			out = append(out, part)
+		}
+	}
+	return out
+}
+
+// Without returns the keys of the set that are not in other.
+func (ss Spans) Without(other Spans) (rest Spans) {
+	for _, s := range ss {
+		for _, gap := range other.Within(s.Start, s.End) {
+			if string(s.Start) < string(gap.Start) {
+				rest = append(rest, Span{s.Start, gap.Start})
+			}
+			s.Start = gap.End
+		}
+		if string(s.Start) < string(s.End) {
+			rest = append(rest, s)
+		}
+	}
+	return rest
+}
+
 // Footprint is the keys that an operation needs: Reads shared, Writes for itself alone.
 type Footprint struct{ Reads, Writes Spans }
 

@@ -107,6 +107,8 @@ type Config struct {
 	ArchiveInterval time.Duration
 	// Standby is restore.Status.
 	Standby func(context.Context, placement.KV) (*pb.ReplayState, error)
+	// Restores is restore.Unfinished. If it is nil, BackupStatus shows no restores.
+	Restores func(context.Context, placement.KV) ([]*pb.ReplayState, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)

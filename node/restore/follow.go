@@ -46,10 +46,12 @@ const (
 	checkPauses = 10
 )
 
-// Follow runs the cluster's standby whenever this node leads the meta shard, until ctx ends.
+// Follow runs the cluster's standby and monitors unfinished restores whenever this node leads the meta shard, until ctx ends.
 func (s *Service) Follow(ctx context.Context, leads func() bool) {
 	var heartbeat uint64
 	var heardAt time.Duration
+	var restores map[name]heard
+	defer longjob.Every(ctx, heartbeatInterval, func(ctx context.Context) { restores = s.reportSilentRestores(ctx, leads, restores) })()
 	for ctxutil.Sleep(ctx, clock.UntilAligned(followInterval)) {
 		state := s.localStandby(leads)
 		s.show(state)
@@ -60,21 +62,12 @@ func (s *Service) Follow(ctx context.Context, leads func() bool) {
 		case !isStandby(state):
 		case state.Phase != seeding || state.Promote:
 			s.runTerm(ctx, state.Force, leads)
-		case heartbeat != 0 && s.cfg.Clock.Boot()-heardAt > seedSilence: // an older release sends no heartbeat
-			s.reportSilentSeed(ctx, heartbeat)
+		case heartbeat != 0 && s.cfg.Clock.Boot()-heardAt > maxSilence: // an older release sends no heartbeat
+			s.reportSilence(ctx, placement.StandbyKey(), heartbeat, "the restore of the backup shows no sign of life: "+
+				"repeat `shardctl backup restore --follow` if it has ended, or give the standby up with `shardctl backup promote --force`")
 			heardAt = s.cfg.Clock.Boot()
 		}
 	}
-}
-
-func (s *Service) reportSilentSeed(ctx context.Context, heartbeat uint64) {
-	_, _ = s.changeState(ctx, placement.StandbyKey(), func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) { // Follow tries again
-		if state.GetPhase() == seeding && state.Heartbeat == heartbeat {
-			state.Error = "the restore of the backup shows no sign of life: repeat `shardctl backup restore --follow` if it has ended, " +
-				"or give the standby up with `shardctl backup promote --force`"
-		}
-		return state, nil
-	})
 }
 
 // runTerm owns the standby until it is promoted, a write fails, the node no longer leads, or a forced promotion interrupts it.
@@ -166,6 +159,11 @@ func (f *follower) run(ctx context.Context) error {
 		return old, nil
 	}); err != nil {
 		return err
+	}
+	if isConsistent(f.state) {
+		if err := f.openForReads(ctx); err != nil {
+			return err
+		}
 	}
 	f.tail, f.pointAt = backup.NewTail(backup.Timeline(f.state.Timeline), f.state.Round), f.cfg.Clock.Boot()
 	for f.state.Phase != promoting && !f.state.Force {
@@ -304,7 +302,11 @@ func (f *follower) catchUp(ctx context.Context, asked bool) error {
 		}); err != nil {
 			return err
 		}
-		if err := f.replayTo(ctx, verified, goal); err != nil {
+		err := f.replayTo(ctx, verified, goal)
+		if err == nil {
+			err = f.openForReads(ctx)
+		}
+		if err != nil {
 			f.unsure = true
 			return err
 		}

@@ -162,6 +162,9 @@ func (p *piece) commit(ctx context.Context, id base.ShardID, cmd *wire.Ingest) e
 	if err := p.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpPut, Key: key, Value: cmd.Append(nil)}}); err != nil {
 		return fmt.Errorf("record an ingestion: %w", err)
 	}
+	if err := p.checkClosed(ctx); err != nil {
+		return err
+	}
 	cmd.Now = wire.StampAt(p.cfg.Clock.Wall())
 	return p.ingest(ctx, id, cmd, p.holder)
 }

@@ -119,17 +119,4 @@ func storedBytes(files ...backup.File) (n uint64) {
 }
 
 // without returns the parts of a span that are not in done.
-func without(span wire.Span, done wire.Spans) (rest []wire.Span) {
-	for _, d := range done {
-		if d, ok := d.Within(span.Start, span.End); ok {
-			if !bytes.Equal(span.Start, d.Start) {
-				rest = append(rest, wire.Span{Start: span.Start, End: d.Start})
-			}
-			span.Start = d.End
-		}
-	}
-	if !bytes.Equal(span.Start, span.End) {
-		rest = append(rest, span)
-	}
-	return rest
-}
+func without(span wire.Span, done wire.Spans) wire.Spans { return wire.Spans{span}.Without(done) }

@@ -37,40 +37,40 @@ func (s *Service) findPoint(ctx context.Context, storage backup.Storage, req *pb
 		return nil, status.Error(codes.FailedPrecondition, "a restore from an archive needs cluster version 5: see `shardctl upgrade status`")
 	}
 	source, err := backup.FindPoint(ctx, storage, at, req.BackupId)
+	if err == nil && !req.Follow { // a standby catches up, or reports that it cannot
+		err = source.Outdated
+	}
 	if err != nil {
 		return nil, longjob.Status(err)
 	}
 	return source, nil
 }
 
-// replayKey returns the key of the record of the job's replay. LastActive counts it as an unfinished restore.
-func (j *job) replayKey() []byte {
-	name := sha256.Sum256(j.records)
-	return append([]byte{base.SpaceSystem, recordTag}, name[:16]...)
+// replayKey returns the key of the record of the replay that follows some ingestions. LastActive counts it as an unfinished restore.
+func replayKey(records []byte) []byte {
+	hash := sha256.Sum256(records)
+	return append([]byte{base.SpaceSystem, recordTag}, hash[:16]...)
 }
 
 // newState returns the record of a replay that has not begun.
 func (j *job) newState() *pb.ReplayState {
 	chain := j.point.Chain()
-	state := &pb.ReplayState{
+	return &pb.ReplayState{
 		Url: j.req.Url, Timeline: uint64(chain.Timeline), BackupId: j.manifest.ID, Prefix: j.from, ToPrefix: j.to,
 		StartKey: j.target.Start[1:], EndKey: j.target.End[1:], Token: j.req.Token, Round: chain.Round, Encrypted: chain.Encrypted,
+		Bounds: boundsOf(without(j.target, j.excluded)),
 	}
-	for _, span := range without(j.target, j.excluded) {
-		state.Bounds = append(state.Bounds, span.Start, span.End)
-	}
-	return state
 }
 
-// continuesReplay reports whether a record is that of an earlier call of the same caller. For any other caller, the rows in the
-// target may have been written since, so they count as restored only on request.
+// continuesReplay reports whether a record is that of an earlier call of the same caller. For any other caller, the rows in a
+// target that is open may have been written since, so they count as restored only on request.
 func (j *job) continuesReplay(old *pb.ReplayState) bool {
 	return j.adopts && old != nil || j.req.Token != "" && old.GetToken() == j.req.Token
 }
 
 // resumeReplay marks the keys of a replay as ingested if an earlier call has begun it.
 func (j *job) resumeReplay(ctx context.Context) error {
-	old, _, err := readState(ctx, j.cfg.Meta, j.replayKey())
+	old, _, err := readState(ctx, j.cfg.Meta, replayKey(j.records))
 	for _, span := range spansOf(old.GetBounds()) {
 		if j.req.Resume && !j.adopts { // in a target that has been emptied, the restore starts over
 			key, err := j.findRow(ctx, span, 0)
@@ -90,7 +90,7 @@ func (j *job) resumeReplay(ctx context.Context) error {
 // replay brings the ingested rows to the restore point.
 func (j *job) replay(ctx context.Context) error {
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
-	r := &replayer{Service: j.Service, key: j.replayKey(), rate: j.req.BytesPerSecond, retry: j.retry}
+	r := &replayer{Service: j.Service, key: replayKey(j.records), rate: j.req.BytesPerSecond, retry: j.retry}
 	r.report = func(round, changes uint64) {
 		j.Update(func(p *pb.RestoreResponse) {
 			if p.Changes, p.Detail = p.Changes+changes, ""; round != 0 {
@@ -99,6 +99,9 @@ func (j *job) replay(ctx context.Context) error {
 		})
 	}
 	if err := r.claim(ctx, func(old *pb.ReplayState) (*pb.ReplayState, error) {
+		if err := j.checkClosed(ctx); err != nil {
+			return nil, err
+		}
 		if j.continuesReplay(old) {
 			old.Token = j.req.Token
 			return old, nil
@@ -108,7 +111,7 @@ func (j *job) replay(ctx context.Context) error {
 		return err
 	}
 	// From here on, a row of an ingestion no longer proves that its span is as the ingestion has left it.
-	if err := j.retry(ctx, func() error { return j.forgetIngestions(ctx) }); err != nil {
+	if err := j.retry(ctx, func() error { return j.forgetIngestions(ctx, j.records) }); err != nil {
 		return err
 	}
 	storage, err := backup.Open(j.req.Url, j.cfg.Storage)

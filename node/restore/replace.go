@@ -31,7 +31,7 @@ type Replacement interface {
 
 const (
 	renewInterval = 15 * time.Second
-	// endTimeout bounds the deletion of the unused rows, for which a node that is stopping has to wait.
+	// endTimeout bounds the clean-up after a call, for which a node that is stopping has to wait.
 	endTimeout = 10 * time.Second
 )
 
@@ -99,7 +99,7 @@ func (r *replacing) end(ctx context.Context) {
 	if err := r.End(ending); err != nil {
 		r.job.log.Warn("cannot delete the unused rows of a keyspace now; the cluster deletes them within minutes", "reason", err)
 	}
-	if err := r.job.deleteRecords(ending); err != nil {
+	if err := r.job.deleteRecords(ending, r.job.records); err != nil {
 		r.job.log.Warn("cannot remove the records of the restore from the meta shard", "reason", err)
 	}
 }

@@ -174,8 +174,8 @@ func (r *replayer) fenced(ctx context.Context, write func() error) error {
 	})
 }
 
-// setClosed tells all shards of a span which keys only a replay may write.
-func (r *replayer) setClosed(ctx context.Context, span, closed wire.Span) error {
+// tellShards sends a replay to all shards of a span.
+func (r *replayer) tellShards(ctx context.Context, span wire.Span, replay wire.Replay, steps ...wire.Sub) error {
 	return r.fenced(ctx, func() error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.SetLimit(batchesAtOnce)
@@ -185,9 +185,7 @@ func (r *replayer) setClosed(ctx context.Context, span, closed wire.Span) error 
 				return errors.Join(group.Wait(), err)
 			}
 			part, _ := span.Within(start, route.Desc.End)
-			group.Go(func() error {
-				return r.write(ctx, r.state.Epoch, wire.Replay{SetsClosed: true, Closed: closed}, part, nil)
-			})
+			group.Go(func() error { return r.write(ctx, r.state.Epoch, replay, part, steps) })
 			start = part.End
 		}
 		return group.Wait()
@@ -265,6 +263,13 @@ func spansOf(bounds [][]byte) (spans wire.Spans) {
 		spans = append(spans, wire.Span{Start: bounds[i-1], End: bounds[i]})
 	}
 	return spans
+}
+
+func boundsOf(spans wire.Spans) (bounds [][]byte) {
+	for _, span := range spans {
+		bounds = append(bounds, span.Start, span.End)
+	}
+	return bounds
 }
 
 func memoryOf(files backup.Stream) (bytes int64) {

@@ -25,7 +25,7 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// Check: earlier calls' work is found, and the rest of the target must be empty. Split: each piece becomes a shard. Ingest:
+// Check: earlier calls' work is found, and the rest of the target must be empty. Close and open: closed.go. Split: each piece becomes a shard. Ingest:
 // piece.go. Each ingestion is recorded in the meta shard before it is proposed, and has happened if its span has a row of its
 // version. So the coordinator may die anywhere. The records go once the caller has been told of the end.
 // Keyspaces: keyspaces.go and replace.go. The cluster's configuration: configuration.go.
@@ -49,11 +49,14 @@ type job struct {
 	req      *pb.RestoreRequest
 	log      *slog.Logger
 	rules    SplitRules
+	name     name
 	records  []byte // the prefix of their keys
 	floor    uint64 // the versions that the source had given out
 	workers  int
 
 	configuration *pb.BackupConfiguration // of the backup, for a dry run or to be applied; may be nil
+
+	closed *pb.ReplayState // the record of the closed target, as the job has found or claimed it; nil if there is none
 
 	// The job either adopts the replay that another caller has left of the same point, or knows it as interrupted.
 	adopts, interrupted bool
@@ -173,17 +176,18 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	p := &pb.RestoreResponse{BackupId: m.ID, MomentMs: m.Moment.UnixMilli(), Phase: "checking", Start: j.target.Start[1:], End: j.target.End[1:]}
 	p.WithConfiguration, p.Notes = req.WithConfiguration, notes
-	name := fmt.Appendf(nil, "%s %x %x", m.SHA256, req.Prefix, to)
+	what := fmt.Appendf(nil, "%s %x %x", m.SHA256, req.Prefix, to)
 	if point != nil {
 		p.At, p.MomentMs, p.TotalRounds = point.At(), point.Last.Point().Time.UnixMilli(), point.Last.Number-point.Base.Start
 	}
 	if req.Follow { // its restore point moves on, and the records of an earlier standby must not count
-		name = append(name, req.Token...)
+		what = append(what, req.Token...)
 	} else {
-		name = append(name, p.At...)
+		what = append(what, p.At...)
 	}
-	hash := sha256.Sum256(name)
-	j.records = append([]byte{base.SpaceSystem, recordTag}, hash[:16]...)
+	hash := sha256.Sum256(what)
+	j.name = name(hash[:len(j.name)])
+	j.records = j.name.records()
 	if j.isUnauthenticated() {
 		p.Notes = append(p.Notes, "the backup is not encrypted, so nothing proves that your cluster has written it")
 	}
@@ -209,6 +213,9 @@ func (j *job) run(ctx context.Context) error {
 	}
 	var s *survey
 	err := j.retry(ctx, func() (err error) {
+		if err := j.resumeClosed(ctx); err != nil {
+			return err
+		}
 		if j.point != nil {
 			if err := j.resumeReplay(ctx); err != nil {
 				return err
@@ -231,20 +238,13 @@ func (j *job) run(ctx context.Context) error {
 		return j.retry(ctx, func() error { return j.rehearse(ctx, s) })
 	}
 	if j.interrupted { // its rows are gone, so nobody may resume it
-		if err := j.retry(ctx, func() error { return j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: j.replayKey()}}) }); err != nil {
+		if err := j.retry(ctx, func() error {
+			return j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: replayKey(j.records)}})
+		}); err != nil {
 			return err
 		}
 	}
-	if err := j.configurePlacement(ctx, s); err != nil {
-		return err
-	}
-	if err := j.reserveKeyspaces(ctx, s.added); err != nil {
-		return err
-	}
-	if err := j.fill(ctx); err != nil {
-		return err
-	}
-	if err := j.configure(ctx, false, j.accessPart()); err != nil || len(s.added)+len(s.replacing) == 0 {
+	if err := j.whileClosed(ctx, func() error { return j.load(ctx, s) }); err != nil || len(s.added)+len(s.replacing) == 0 {
 		return err
 	}
 	var prepared []*replacing
@@ -261,7 +261,7 @@ func (j *job) run(ctx context.Context) error {
 	}
 	// The restore must not be resumed from here on. It would ingest a piece again if clients had deleted all rows of that piece.
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "activating" })
-	if err := j.retry(ctx, func() error { return j.deleteRecords(ctx) }); err != nil {
+	if err := j.retry(ctx, func() error { return j.deleteRecords(ctx, j.records) }); err != nil {
 		return err
 	}
 	for _, r := range prepared {
@@ -270,6 +270,23 @@ func (j *job) run(ctx context.Context) error {
 		}
 	}
 	return j.activateKeyspaces(ctx, s.added)
+}
+
+// load brings the configuration and the rows, except those of keyspaces that are replaced.
+func (j *job) load(ctx context.Context, s *survey) error {
+	if j.isComplete() {
+		return nil
+	}
+	if err := j.configurePlacement(ctx, s); err != nil {
+		return err
+	}
+	if err := j.reserveKeyspaces(ctx, s.added); err != nil {
+		return err
+	}
+	if err := j.fill(ctx); err != nil {
+		return err
+	}
+	return j.configure(ctx, false, j.accessPart())
 }
 
 // checkTarget fails if the target has other rows than those of earlier calls, if the configuration cannot be applied, or if the
@@ -324,18 +341,35 @@ func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResp
 		return nil
 	}
 	j.log.Info("restore done", "rows", p.Rows, "bytes", p.Bytes)
-	if err := j.deleteRecords(ctx); err != nil {
+	if err := j.deleteRecords(ctx, j.records); err != nil {
 		j.log.Warn("cannot remove the records of the restore from the meta shard", "reason", err)
 	}
 	return nil
 }
 
-func (j *job) deleteRecords(ctx context.Context) error {
-	return j.forgetIngestions(ctx, wire.Sub{Code: wire.OpDelete, Key: j.replayKey()})
+// deleteRecords deletes the records of the ingestions with a prefix, and that of their replay.
+func (s *Service) deleteRecords(ctx context.Context, records []byte) error {
+	return s.forgetIngestions(ctx, records, wire.Sub{Code: wire.OpDelete, Key: replayKey(records)})
 }
 
-func (j *job) forgetIngestions(ctx context.Context, more ...wire.Sub) error {
-	return j.cfg.Meta.Apply(ctx, append(more, wire.Sub{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}))
+func (s *Service) forgetIngestions(ctx context.Context, records []byte, more ...wire.Sub) error {
+	return s.cfg.Meta.Apply(ctx, append(more, wire.Sub{Code: wire.OpDeleteRange, Key: records, Value: base.PrefixEnd(records)}))
+}
+
+// readIngestions returns the ingestions that are recorded under a prefix, by version.
+func (s *Service) readIngestions(ctx context.Context, records []byte) (ingestions []wire.Ingest, _ error) {
+	rows, err := s.cfg.Meta.Scan(ctx, records, base.PrefixEnd(records), 0, false)
+	if err != nil {
+		return nil, err
+	}
+	for _, row := range rows {
+		cmd, err := wire.DecodeIngest(row.Value)
+		if err != nil {
+			return nil, err
+		}
+		ingestions = append(ingestions, cmd)
+	}
+	return ingestions, nil
 }
 
 // todo returns the parts of a span that are not known to be restored.
@@ -401,15 +435,11 @@ func (j *job) check(ctx context.Context, span wire.Span) error {
 
 // findDone marks the recorded ingestions that touch a span and have happened. One whose rows were all deleted since is done again.
 func (j *job) findDone(ctx context.Context, span wire.Span) error {
-	records, err := j.cfg.Meta.Scan(ctx, j.records, base.PrefixEnd(j.records), 0, false)
+	ingestions, err := j.readIngestions(ctx, j.records)
 	if err != nil {
 		return err
 	}
-	for _, record := range slices.Backward(records) { // the last try first, which spares the search for rows of the others
-		cmd, err := wire.DecodeIngest(record.Value)
-		if err != nil {
-			return err
-		}
+	for _, cmd := range slices.Backward(ingestions) { // the last try first, which spares the search for rows of the others
 		if common, ok := cmd.Span.Within(span.Start, span.End); !ok || len(j.todo(common)) == 0 {
 			continue
 		}
@@ -424,7 +454,8 @@ func (j *job) findDone(ctx context.Context, span wire.Span) error {
 
 // findRow returns the first key in a span that has a version, or nil. Version 0 stands for any.
 func (j *job) findRow(ctx context.Context, span wire.Span, version uint64) ([]byte, error) {
-	for row, err := range j.cfg.Router.Scan(ctx, span.Start, span.End, router.ScanOptions{KeysOnly: true}) {
+	options := router.ScanOptions{KeysOnly: true, Restoring: j.cfg.Gate.Allows(clusterversion.V8)}
+	for row, err := range j.cfg.Router.Scan(ctx, span.Start, span.End, options) {
 		if err != nil || version == 0 || row.Version == version {
 			return row.Key, err
 		}

@@ -160,6 +160,7 @@ func TestRestoresIntoALiveCluster(t *testing.T) {
 
 		f.disk.SetFree(lowSpace + 10)
 		f.restore(under("b/"), codes.ResourceExhausted)
+		f.wantRows("b/", 0, 0, 0) // a restore that fails before its first row leaves the target open
 
 		storage, err := backup.Open(location, backup.Access{Dir: f.dir})
 		f.must(err)
@@ -167,35 +168,6 @@ func TestRestoresIntoALiveCluster(t *testing.T) {
 		newer := &backup.Manifest{ID: backup.NewID(time.Now().Add(time.Hour)), Span: f.manifest.Shards[0].Span, Shards: f.manifest.Shards[:1]}
 		f.must(backup.WriteManifest(f.ctx, storage, newer))
 		f.restore(under("c/"), codes.InvalidArgument)
-	})
-}
-
-func TestARestoreGoesOnWhereItHasStopped(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := start(t, clienttest.WithNodes(1))
-		path := filepath.Join(f.dir, location, f.manifest.Shards[3].Files[0].Data.Path)
-		f.must(os.Rename(path, path+".away"))
-		req := under("a/")
-		req.BytesPerSecond = 1 << 20 // one piece after the other
-		f.restore(req, codes.DataLoss)
-		f.wantRows("a/", 0, 0, 300)
-		f.must(os.Rename(path+".away", path))
-		f.Nodes()[0].Crash(t)
-		f.Nodes()[0].Restart(t)
-
-		_, err := f.db.All().Put(f.ctx, []byte("a/k350"), nil)
-		f.must(err)
-		f.restore(req, codes.AlreadyExists)
-		b := client.NewBatch().IfValue([]byte("a/k350"), nil).Delete([]byte("a/k350"))
-		for i := range 100 {
-			b.Delete(append([]byte("a/"), keyOf(i)...))
-		}
-		_, err = f.db.All().Batch(f.ctx, b)
-		f.must(err)
-		if p := f.restore(req, codes.OK); p.ResumedRows != 200 || p.Rows != rows {
-			t.Fatal(p)
-		}
-		f.wantRows("a/", 0, 0, rows)
 	})
 }
 

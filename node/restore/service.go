@@ -2,8 +2,8 @@
 //
 // The node that receives the request is the coordinator. It divides the target range into pieces. For each piece, the replicas
 // stage the rows, and then their leader proposes one Raft log entry. Rows never pass through the coordinator. Each shard decides
-// whether it accepts the rows, so an ingestion cannot overwrite or delete a row. Only the replacement of a keyspace deletes rows,
-// and only on request.
+// whether it accepts the rows, so an ingestion cannot overwrite or delete a row. Clients cannot use the target until it has all
+// its rows (closed.go). Rows are deleted only on request, to replace a keyspace or to abandon a restore (unfinished.go).
 //
 // A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so
 // (standby.go, follow.go).

@@ -29,7 +29,7 @@ import (
 // A standby replays an archive until it is promoted (docs/design/archive.md). One record in the meta shard has its phase:
 //
 //	seeding    a call of Restore closes the target to clients, and ingests the base; the same request resumes that
-//	following  the meta shard's leader replays each new restore point (follow.go)
+//	following  the meta shard's leader replays each new restore point (follow.go), and lets clients read from the first one on
 //	promoting  the leader opens the target, and activates its keyspaces
 //	promoted   the record only tells what has happened
 //
@@ -43,9 +43,9 @@ const (
 
 	// followInterval is how often a standby looks for a new round.
 	followInterval = time.Second
-	// A call that seeds a standby shows at heartbeatInterval that it runs. After seedSilence without that, it counts as interrupted.
+	// A call that fills a closed target shows at heartbeatInterval that it runs. After maxSilence without that, it counts as interrupted.
 	heartbeatInterval = 5 * time.Second
-	seedSilence       = 45 * time.Second
+	maxSilence        = 45 * time.Second
 	// promoteDeadline is how long a promotion may go without progress.
 	promoteDeadline = 5 * time.Minute
 	// forceWait is how long a forced promotion waits for a standby that is between two restore points.
@@ -114,6 +114,9 @@ func (j *job) checkStandby(standby *pb.ReplayState) error {
 func (j *job) seed(ctx context.Context) error {
 	var standby *pb.ReplayState
 	if err := j.retry(ctx, func() (err error) {
+		if _, err := j.findUnfinished(ctx); err != nil {
+			return err
+		}
 		standby, err = Standby(ctx, j.cfg.Meta)
 		return err
 	}); err != nil {
@@ -181,11 +184,12 @@ func (j *job) awaitStandby(ctx context.Context) error {
 				p.MomentMs = int64(state.MomentMs)
 			}
 		})
+		isReadable := state.GetCut() != 0 && state.Stage == stageOpen
 		switch now := j.cfg.Clock.Boot(); {
-		case state.GetCut() != 0 && state.Error != "":
+		case isReadable && state.Error != "":
 			j.addNote("the standby does not advance: " + state.Error)
 			return nil
-		case state.GetCut() >= newest:
+		case isReadable && state.Cut >= newest:
 			return nil
 		case state.GetPhase() != following:
 			return errNotOwner
@@ -222,11 +226,18 @@ func (j *job) ingestBase(ctx context.Context) error {
 	}
 	r := &replayer{Service: j.Service, key: placement.StandbyKey(), retry: j.retry}
 	if err := r.claim(ctx, func(old *pb.ReplayState) (_ *pb.ReplayState, err error) {
+		if _, err := j.findUnfinished(ctx); err != nil {
+			return nil, err
+		}
 		next := j.newState()
+		if j.cfg.Gate.Allows(clusterversion.V8) {
+			next.Stage = stageFilling
+		}
 		if isStandby(old) {
 			if old.Phase != seeding || old.Token != next.Token || old.Promote {
 				return nil, errNotOwner
 			}
+			old.Stage = max(old.Stage, next.Stage)
 			j.noteSeeding(old)
 			return old, nil
 		}
@@ -237,17 +248,14 @@ func (j *job) ingestBase(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	owner := r.state.Owner
-	defer longjob.Every(ctx, heartbeatInterval, func(ctx context.Context) {
-		_, _ = j.changeState(ctx, r.key, func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) { // the next one may succeed
-			if state.GetOwner() == owner && state.Phase == seeding {
-				j.noteSeeding(state)
-			}
-			return state, nil
-		})
-	})()
-	if err := r.setClosed(ctx, j.target, j.target); err != nil {
+	defer r.heartbeat(ctx, j.noteSeeding)()
+	if err := r.tellShards(ctx, j.target, wire.Replay{Action: wire.SetClosed, Keys: j.target}); err != nil {
 		return err
+	}
+	if r.state.Stage != stageOpen {
+		if err := r.tellTarget(ctx, wire.BeginRestore); err != nil {
+			return err
+		}
 	}
 	if err := j.configurePlacement(ctx, &survey{}); err != nil {
 		return err
@@ -263,14 +271,27 @@ func (j *job) ingestBase(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	return j.retry(ctx, func() error { return j.forgetIngestions(ctx) })
+	return j.retry(ctx, func() error { return j.forgetIngestions(ctx, j.records) })
 }
 
 // noteSeeding is the heartbeat of the call that seeds a standby.
 func (j *job) noteSeeding(state *pb.ReplayState) {
-	p := j.Snapshot()
-	state.Heartbeat, state.Error = state.Heartbeat+1, p.Detail
-	j.noteProgress(state, "restored %d of %d rows", p.Rows, p.TotalRows)
+	j.noteFilling(state)
+	state.Error = j.Snapshot().Detail
+}
+
+// openForReads ends the restore of a standby's base. Clients still cannot write until the promotion.
+func (r *replayer) openForReads(ctx context.Context) error {
+	if r.state.Stage == stageOpen {
+		return nil
+	}
+	if err := r.save(ctx, func(state *pb.ReplayState, epoch uint64) { state.Epoch = epoch + 1 }); err != nil {
+		return err
+	}
+	if err := r.tellTarget(ctx, wire.EndRestore); err != nil {
+		return err
+	}
+	return r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Stage = stageOpen })
 }
 
 // noteProgress records a step, unless it is the same as the last.
@@ -304,7 +325,10 @@ func (r *replayer) promote(ctx context.Context) error {
 		return err
 	}
 	target := targetOf(r.state)
-	if err := r.setClosed(ctx, target, wire.Span{}); err != nil {
+	if err := r.openForReads(ctx); err != nil {
+		return err
+	}
+	if err := r.tellShards(ctx, target, wire.Replay{Action: wire.SetClosed}); err != nil {
 		return err
 	}
 	var keyspaces []*pb.KeyspaceInfo

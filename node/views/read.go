@@ -58,6 +58,12 @@ func (c *viewCopy) check(sh *pb.ViewShard) error {
 	return nil
 }
 
+// restoringIn returns the keys of a shard that belonged to an unfinished restore at the moment of the view (G4).
+func (c *viewCopy) restoringIn(sh *pb.ViewShard) (wire.Spans, error) {
+	applied, err := c.dataOf(sh).Applied(base.ShardID(sh.ShardId))
+	return applied.Atomic.Restoring.Unpack(), err
+}
+
 // overlay is what the counted parts have written: spans that they clear, and then rows. A row without a version is deleted.
 type overlay struct {
 	cleared wire.Spans
@@ -143,6 +149,7 @@ func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 	out := page{maxBytes: pageBytes}
 	var at *pb.ViewShard
 	var over *overlay
+	var restoring wire.Spans
 	n := 0
 	for ; n < len(keys) && !out.full(); n++ {
 		key := base.UserKey(keys[n])
@@ -155,7 +162,13 @@ func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 			if over, err = c.overlayOf(sh, hull); err != nil {
 				return nil, err
 			}
+			if restoring, err = c.restoringIn(sh); err != nil {
+				return nil, err
+			}
 			at = sh
+		}
+		if restoring.Contains(key) {
+			return nil, status.Error(codeRestoring, wire.RestoringText)
 		}
 		if over.hides(key) {
 			out.add(over.rows[string(key)])
@@ -193,6 +206,13 @@ func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResp
 	seen := out.merge(it, over, span, req.Reverse)
 	if err := it.Close(); err != nil {
 		return nil, err
+	}
+	restoring, err := c.restoringIn(sh)
+	if err != nil {
+		return nil, err
+	}
+	if restoring.Meets(wire.Spans{seen}) {
+		return nil, status.Error(codeRestoring, wire.RestoringText)
 	}
 	resp := &pb.ScanViewResponse{Rows: out.rows, WithExpiry: req.WithExpiry}
 	if req.Reverse && bytes.Compare(seen.Start, asked.Start) > 0 {

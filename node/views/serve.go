@@ -145,6 +145,9 @@ func (s *Service) read(ctx context.Context, p *plan, sh *pb.ViewShard, req *pb.R
 	var failed failures
 	for _, node := range nodes {
 		resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(ctx, base.StoreID(node), req)
+		if status.Code(err) == codeRestoring {
+			return nil, err
+		}
 		s.mu.Lock()
 		s.mu.shunned[base.StoreID(node)] = err != nil
 		s.mu.Unlock()

@@ -46,6 +46,9 @@ const (
 	codeClosed = codes.Aborted
 )
 
+// codeRestoring refuses a read of keys that are being restored. All copies agree on that.
+const codeRestoring = codes.InvalidArgument
+
 type ending struct{ reason, text string }
 
 // entry is what a node has of a view.

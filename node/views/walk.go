@@ -162,11 +162,11 @@ func (c *viewCopy) state(sh *pb.ViewShard) (string, error) {
 	if len(sh.Parts) > 0 {
 		return "", nil
 	}
-	stamp, err := c.dataOf(sh).Stamp(base.ShardID(sh.ShardId))
+	applied, err := c.dataOf(sh).Applied(base.ShardID(sh.ShardId))
 	if err != nil {
 		return "", err
 	}
-	return fmt.Sprintf("%s@%d", base.ShardID(sh.ShardId), stamp), nil
+	return fmt.Sprintf("%s@%d", base.ShardID(sh.ShardId), applied.Stamp), nil
 }
 
 // Walk passes to visit the rows of a range of user keys. A row has a routing key, and is valid during the call. This node must have

@@ -49,6 +49,7 @@ var (
 	errNoReplica = errors.New("this node has no replica of the shard")
 	errNotKept   = errors.New("the changes are older than the watch history that the nodes keep")
 	errRecovered = errors.New("the shard was recovered from a lost quorum")
+	errRestoring = errors.New(wire.RestoringText)
 	errDiverged  = errors.New("the watcher has seen writes that the cluster no longer has")
 )
 
@@ -212,6 +213,9 @@ func (src *source) locate(ctx context.Context) (err error) {
 		return err
 	}
 	src.replica, err = src.Position()
+	if src.Restoring() {
+		return errRestoring
+	}
 	// A batch is acknowledged before its rows are written. A new reader must not take it for a later one.
 	for open := src.replica.Stamp; err == nil && src.reader.Phase != feed.Following && src.replica.Mark < open; {
 		if !ctxutil.Sleep(ctx, 2*time.Millisecond) {
@@ -412,6 +416,9 @@ func (p *poll) emitPage(src source, limit int) (shard.Page, error) {
 		}
 		return refused == nil && p.bytes < limit
 	})
+	if err == nil && src.Restoring() {
+		err = errRestoring
+	}
 	if err != nil {
 		undo()
 	} else if refused != nil {

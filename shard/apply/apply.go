@@ -224,6 +224,9 @@ func (r *run) operation(op *wire.Op) error {
 	if st.Atomic.Closed.End != "" && r.refuseClosed(op) {
 		return nil
 	}
+	if st.Atomic.Restoring != "" && r.refuseRestoring(op) {
+		return nil
+	}
 	if r.m.parts != nil && r.refuseLocked(op) {
 		return nil
 	}

@@ -95,6 +95,7 @@ func MergeStates(
 		Generations:  left.Atomic.Generations | right.Atomic.Generations,
 		ReplayEpoch:  max(left.Atomic.ReplayEpoch, right.Atomic.ReplayEpoch),
 		Closed:       newerClosed(left.Atomic.Closed, right.Atomic.Closed),
+		Restoring:    wire.Union(append(restoringIn(d, left), restoringIn(c.Right, right)...)).Pack(),
 	}
 	next.MergesForgotten = max(left.MergesForgotten, right.MergesForgotten)
 	next.EndSince = EndSince(c.Right, right)

@@ -4,12 +4,13 @@ import (
 	"bytes"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 // The shard's side of a replay (docs/design/archive.md). The highest epoch that a shard has seen keeps out the late writes of a
 // worker that was given up (H8). The closed span keeps out all other writers while the cluster is a standby (H9). Splits copy both, and
-// merges keep the newer ones.
+// merges keep the newer ones. The keys of an unfinished restore keep out readers too (G4), and a merge keeps those of both shards.
 
 func (r *run) replay(op *wire.Op) {
 	st, d := &r.m.state, r.m.desc
@@ -26,8 +27,13 @@ func (r *run) replay(op *wire.Op) {
 		}
 	}
 	st.Atomic.ReplayEpoch, st.Stamp = op.Arg, max(st.Stamp, replay.Floor+1)
-	if replay.SetsClosed {
-		st.Atomic.Closed = engine.ClosedSpan{Epoch: op.Arg, Start: string(replay.Closed.Start), End: string(replay.Closed.End)}
+	switch replay.Action {
+	case wire.SetClosed:
+		st.Atomic.Closed = engine.ClosedSpan{Epoch: op.Arg, Start: string(replay.Keys.Start), End: string(replay.Keys.End)}
+	case wire.BeginRestore:
+		st.Atomic.Restoring = wire.Union(append(restoringIn(d, st), replay.Keys)).Within(d.Start, d.End).Pack()
+	case wire.EndRestore:
+		st.Atomic.Restoring = restoringIn(d, st).Without(wire.Spans{replay.Keys}).Pack()
 	}
 	for _, step := range wire.Steps(replay.Steps) {
 		if step, ok := step.Within(d.Start, d.End); ok {
@@ -51,6 +57,27 @@ func (r *run) refuseClosed(op *wire.Op) bool {
 	r.invalid(op, func() string {
 		return "this cluster is a standby for these keys, so they cannot be written until `shardctl backup promote`"
 	})
+	return true
+}
+
+// restoringIn returns the keys of unfinished restores in a shard.
+func restoringIn(d *base.Descriptor, st *engine.AppliedState) wire.Spans {
+	return st.Atomic.Restoring.Unpack().Within(d.Start, d.End)
+}
+
+// Restoring returns the keys of unfinished restores. Those outside the shard do not count.
+func (m *Machine) Restoring() wire.PackedSpans { return m.state.Atomic.Restoring }
+
+// refuseRestoring rejects a client's write that changes keys of an unfinished restore, or depends on them.
+func (r *run) refuseRestoring(op *wire.Op) bool {
+	if !op.Code.IsPlainWrite() && op.Code != wire.OpPrepare {
+		return false
+	}
+	keys, used := restoringIn(r.m.desc, &r.m.state), op.Footprint()
+	if !keys.Meets(used.Writes) && !keys.Meets(used.Reads) {
+		return false
+	}
+	r.invalid(op, func() string { return wire.RestoringText })
 	return true
 }
 

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -31,7 +32,7 @@ func TestAShardRejectsTheReplayOfAnEarlierEpoch(t *testing.T) {
 
 func TestAClosedSpanTakesOnlyReplays(t *testing.T) {
 	s := newStore(t)
-	s.want(wire.OK, 10, replayOp(1, wire.Replay{SetsClosed: true, Closed: wire.UserSpan([]byte("c"), []byte("e"))}))
+	s.want(wire.OK, 10, replayOp(1, wire.Replay{Action: wire.SetClosed, Keys: wire.UserSpan([]byte("c"), []byte("e"))}))
 	s.crash(0, 1)
 	for _, o := range []wire.Op{
 		op(wire.OpPut, "c", "x"), op(wire.OpDelete, "d", ""), op(wire.OpDeleteRange, "b", "f"), batchOp(step(wire.OpPut, "b", "x"), step(wire.OpPut, "d", "x")),
@@ -40,7 +41,7 @@ func TestAClosedSpanTakesOnlyReplays(t *testing.T) {
 	}
 	s.want(wire.OK, 12, batchOp(step(wire.OpCheckAbsent, "c", ""), step(wire.OpPut, "e", "x")))
 	s.want(wire.OK, 13, replayOp(1, wire.Replay{}, step(wire.OpPut, "c", "replayed")))
-	s.want(wire.OK, 14, replayOp(2, wire.Replay{SetsClosed: true}))
+	s.want(wire.OK, 14, replayOp(2, wire.Replay{Action: wire.SetClosed}))
 	s.want(wire.OK, 15, op(wire.OpPut, "c", "x"))
 
 	closed, opened := engine.ClosedSpan{Epoch: 1, Start: "a", End: "z"}, engine.ClosedSpan{Epoch: 2}
@@ -69,4 +70,41 @@ func TestAShardRejectsAFencedBatchWithALowerToken(t *testing.T) {
 	}
 	s.want(wire.Invalid, 14, fenced(3, step(wire.OpCheckAbsent, "d", "")))
 	s.wantRow("c", "second")
+}
+
+// Rule G4.
+func TestTheKeysOfARestoreTakeOnlyReplays(t *testing.T) {
+	s := newStore(t)
+	keys := func(start, end string) wire.Span { return wire.UserSpan([]byte(start), []byte(end)) }
+	s.want(wire.OK, 10, replayOp(1, wire.Replay{Action: wire.BeginRestore, Keys: keys("c", "d")}))
+	s.want(wire.OK, 11, replayOp(2, wire.Replay{Action: wire.BeginRestore, Keys: keys("e", "f")}))
+	s.crash(0, 1)
+	s.want(wire.Invalid, 12, op(wire.OpPut, "c", "x"))
+	s.want(wire.Invalid, 13, batchOp(step(wire.OpCheckAbsent, "e", ""), step(wire.OpPut, "d", "x")))
+	s.want(wire.OK, 14, op(wire.OpPut, "d", "x"))
+	s.want(wire.OK, 15, replayOp(3, wire.Replay{Action: wire.EndRestore, Keys: keys("c", "d")}))
+	s.want(wire.ConditionFailed, 16, replayOp(1, wire.Replay{Action: wire.BeginRestore, Keys: keys("c", "d")}))
+	s.want(wire.OK, 17, op(wire.OpPut, "c", "x"))
+	s.want(wire.Invalid, 18, op(wire.OpPut, "e", "x"))
+}
+
+// A split copies the keys of restores. Those that a shard has for its neighbour may be outdated by the time of a merge.
+func TestAMergeKeepsEachShardsOwnKeysOfRestores(t *testing.T) {
+	left, right := testDescriptor(), testDescriptor()
+	left.End, right.Start = base.UserKey([]byte("d")), base.UserKey([]byte("d"))
+	var closed, open engine.AppliedState
+	keys := wire.Spans{wire.UserSpan([]byte("c"), []byte("e"))}
+	closed.Atomic.Restoring = keys.Pack()
+	for name, c := range map[string]struct {
+		left, right engine.AppliedState
+		want        wire.Spans
+	}{
+		"both":      {closed, closed, keys},
+		"the left":  {closed, open, keys.Within(left.Start, left.End)},
+		"the right": {open, closed, keys.Within(right.Start, right.End)},
+	} {
+		if got := MergeStates(left, &c.left, &c.right, &wire.CommitMerge{Right: right}).Atomic.Restoring; got != c.want.Pack() {
+			t.Errorf("%s closed: the merged shard has %q", name, got.Unpack())
+		}
+	}
 }

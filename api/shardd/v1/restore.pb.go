@@ -78,11 +78,71 @@ func (StandbyPhase) EnumDescriptor() ([]byte, []int) {
 	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{0}
 }
 
+// RestoreStage says how far a restore has come while its target is closed to clients.
+type RestoreStage int32
+
+const (
+	// The target is open for reads.
+	RestoreStage_RESTORE_STAGE_UNSPECIFIED RestoreStage = 0
+	// The target has no rows that abandoning the restore would delete.
+	RestoreStage_RESTORE_STAGE_EMPTY   RestoreStage = 1
+	RestoreStage_RESTORE_STAGE_FILLING RestoreStage = 2
+	// The target has all its rows, and is being opened.
+	RestoreStage_RESTORE_STAGE_COMPLETE RestoreStage = 3
+	// The restore is being abandoned, and its rows deleted.
+	RestoreStage_RESTORE_STAGE_DISCARDING RestoreStage = 4
+)
+
+// Enum value maps for RestoreStage.
+var (
+	RestoreStage_name = map[int32]string{
+		0: "RESTORE_STAGE_UNSPECIFIED",
+		1: "RESTORE_STAGE_EMPTY",
+		2: "RESTORE_STAGE_FILLING",
+		3: "RESTORE_STAGE_COMPLETE",
+		4: "RESTORE_STAGE_DISCARDING",
+	}
+	RestoreStage_value = map[string]int32{
+		"RESTORE_STAGE_UNSPECIFIED": 0,
+		"RESTORE_STAGE_EMPTY":       1,
+		"RESTORE_STAGE_FILLING":     2,
+		"RESTORE_STAGE_COMPLETE":    3,
+		"RESTORE_STAGE_DISCARDING":  4,
+	}
+)
+
+func (x RestoreStage) Enum() *RestoreStage {
+	p := new(RestoreStage)
+	*p = x
+	return p
+}
+
+func (x RestoreStage) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RestoreStage) Descriptor() protoreflect.EnumDescriptor {
+	return file_shardd_v1_restore_proto_enumTypes[1].Descriptor()
+}
+
+func (RestoreStage) Type() protoreflect.EnumType {
+	return &file_shardd_v1_restore_proto_enumTypes[1]
+}
+
+func (x RestoreStage) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RestoreStage.Descriptor instead.
+func (RestoreStage) EnumDescriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{1}
+}
+
 type RestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The location of the backup, as the nodes see it.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// Empty means the newest complete backup.
+	// Empty means the newest complete backup. That is refused if an archive at the location has newer rows.
 	BackupId string `protobuf:"bytes,2,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
 	// Only the rows whose keys begin with this.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
@@ -113,8 +173,8 @@ type RestoreRequest struct {
 	Follow bool `protobuf:"varint,12,opt,name=follow,proto3" json:"follow,omitempty"`
 	// Up to 64 random characters. With at, a request that has the token of an interrupted call goes on with that call's replay.
 	Token string `protobuf:"bytes,13,opt,name=token,proto3" json:"token,omitempty"`
-	// With at: go on with an interrupted replay of the same point and target, whatever its token. The caller vouches that no client has
-	// written to the target since.
+	// With at: go on with an interrupted replay of the same point and target, although that target is open to clients. The caller
+	// vouches that no client has written to it since.
 	Resume        bool `protobuf:"varint,14,opt,name=resume,proto3" json:"resume,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -493,7 +553,8 @@ func (x *RestoreResponse) GetPlan() []string {
 	return nil
 }
 
-// ReplayState is how far a replay of an archive has come. The meta shard has one for a standby, and one for each restore to a point.
+// ReplayState is how far a restore or a replay of an archive has come. The meta shard has one for a standby, one for the target of
+// each unfinished restore, and one for each replay to a point.
 type ReplayState struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Phase    StandbyPhase           `protobuf:"varint,1,opt,name=phase,proto3,enum=shardd.v1.StandbyPhase" json:"phase,omitempty"`
@@ -523,6 +584,11 @@ type ReplayState struct {
 	ProgressMs uint64 `protobuf:"varint,26,opt,name=progress_ms,json=progressMs,proto3" json:"progress_ms,omitempty"`
 	// Why a promotion of the standby would fail, or leave a keyspace inactive, although the replay advances.
 	Obstacle string `protobuf:"bytes,28,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
+	// Set for an unfinished restore, and for a standby until its first restore point.
+	Stage RestoreStage `protobuf:"varint,29,opt,name=stage,proto3,enum=shardd.v1.RestoreStage" json:"stage,omitempty"`
+	// Of an unfinished restore: its id for AbandonRestore, and its restore point as in RestoreResponse.
+	RestoreId string `protobuf:"bytes,30,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	At        string `protobuf:"bytes,31,opt,name=at,proto3" json:"at,omitempty"`
 	// The rest is for the nodes, and may change with any release.
 	Token string `protobuf:"bytes,17,opt,name=token,proto3" json:"token,omitempty"`
 	// Identifies the coordinator that may change the record.
@@ -536,7 +602,7 @@ type ReplayState struct {
 	Recovery []byte `protobuf:"bytes,23,opt,name=recovery,proto3" json:"recovery,omitempty"`
 	// The routing keys that the replay writes, as in ReplayChangesRequest.
 	Bounds [][]byte `protobuf:"bytes,24,rep,name=bounds,proto3" json:"bounds,omitempty"`
-	// Rises while a call of Restore seeds the standby.
+	// Rises while a call of Restore fills the target.
 	Heartbeat     uint64 `protobuf:"varint,27,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -705,6 +771,27 @@ func (x *ReplayState) GetObstacle() string {
 	return ""
 }
 
+func (x *ReplayState) GetStage() RestoreStage {
+	if x != nil {
+		return x.Stage
+	}
+	return RestoreStage_RESTORE_STAGE_UNSPECIFIED
+}
+
+func (x *ReplayState) GetRestoreId() string {
+	if x != nil {
+		return x.RestoreId
+	}
+	return ""
+}
+
+func (x *ReplayState) GetAt() string {
+	if x != nil {
+		return x.At
+	}
+	return ""
+}
+
 func (x *ReplayState) GetToken() string {
 	if x != nil {
 		return x.Token
@@ -768,6 +855,96 @@ func (x *ReplayState) GetHeartbeat() uint64 {
 	return 0
 }
 
+type AbandonRestoreRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The restore_id from BackupStatus. Empty: open the keys that a recovery of lost quorums has left closed without a restore.
+	RestoreId     string `protobuf:"bytes,1,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AbandonRestoreRequest) Reset() {
+	*x = AbandonRestoreRequest{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AbandonRestoreRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AbandonRestoreRequest) ProtoMessage() {}
+
+func (x *AbandonRestoreRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AbandonRestoreRequest.ProtoReflect.Descriptor instead.
+func (*AbandonRestoreRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *AbandonRestoreRequest) GetRestoreId() string {
+	if x != nil {
+		return x.RestoreId
+	}
+	return ""
+}
+
+type AbandonRestoreResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its stage is COMPLETE if the rows were kept.
+	Restore       *ReplayState `protobuf:"bytes,1,opt,name=restore,proto3" json:"restore,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AbandonRestoreResponse) Reset() {
+	*x = AbandonRestoreResponse{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AbandonRestoreResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AbandonRestoreResponse) ProtoMessage() {}
+
+func (x *AbandonRestoreResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AbandonRestoreResponse.ProtoReflect.Descriptor instead.
+func (*AbandonRestoreResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *AbandonRestoreResponse) GetRestore() *ReplayState {
+	if x != nil {
+		return x.Restore
+	}
+	return nil
+}
+
 type PromoteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Do not read the archive, and open the keys as they are. If a round is half replayed, transactions are torn.
@@ -778,7 +955,7 @@ type PromoteRequest struct {
 
 func (x *PromoteRequest) Reset() {
 	*x = PromoteRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -790,7 +967,7 @@ func (x *PromoteRequest) String() string {
 func (*PromoteRequest) ProtoMessage() {}
 
 func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -803,7 +980,7 @@ func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
 func (*PromoteRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PromoteRequest) GetForce() bool {
@@ -822,7 +999,7 @@ type PromoteResponse struct {
 
 func (x *PromoteResponse) Reset() {
 	*x = PromoteResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -834,7 +1011,7 @@ func (x *PromoteResponse) String() string {
 func (*PromoteResponse) ProtoMessage() {}
 
 func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -847,7 +1024,7 @@ func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
 func (*PromoteResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PromoteResponse) GetStandby() *ReplayState {
@@ -870,7 +1047,7 @@ type BackupConfiguration struct {
 
 func (x *BackupConfiguration) Reset() {
 	*x = BackupConfiguration{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -882,7 +1059,7 @@ func (x *BackupConfiguration) String() string {
 func (*BackupConfiguration) ProtoMessage() {}
 
 func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -895,7 +1072,7 @@ func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupConfiguration.ProtoReflect.Descriptor instead.
 func (*BackupConfiguration) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BackupConfiguration) GetAccessYaml() string {
@@ -938,7 +1115,7 @@ type StageRowsRequest struct {
 
 func (x *StageRowsRequest) Reset() {
 	*x = StageRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -950,7 +1127,7 @@ func (x *StageRowsRequest) String() string {
 func (*StageRowsRequest) ProtoMessage() {}
 
 func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -963,7 +1140,7 @@ func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsRequest.ProtoReflect.Descriptor instead.
 func (*StageRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StageRowsRequest) GetShardId() uint64 {
@@ -1034,7 +1211,7 @@ type StageRowsResponse struct {
 
 func (x *StageRowsResponse) Reset() {
 	*x = StageRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1046,7 +1223,7 @@ func (x *StageRowsResponse) String() string {
 func (*StageRowsResponse) ProtoMessage() {}
 
 func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1059,7 +1236,7 @@ func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsResponse.ProtoReflect.Descriptor instead.
 func (*StageRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StageRowsResponse) GetRows() uint64 {
@@ -1096,7 +1273,7 @@ type IngestRowsRequest struct {
 
 func (x *IngestRowsRequest) Reset() {
 	*x = IngestRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1108,7 +1285,7 @@ func (x *IngestRowsRequest) String() string {
 func (*IngestRowsRequest) ProtoMessage() {}
 
 func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1121,7 +1298,7 @@ func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsRequest.ProtoReflect.Descriptor instead.
 func (*IngestRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *IngestRowsRequest) GetShardId() uint64 {
@@ -1153,7 +1330,7 @@ type IngestRowsResponse struct {
 
 func (x *IngestRowsResponse) Reset() {
 	*x = IngestRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[9]
+	mi := &file_shardd_v1_restore_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1165,7 +1342,7 @@ func (x *IngestRowsResponse) String() string {
 func (*IngestRowsResponse) ProtoMessage() {}
 
 func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[9]
+	mi := &file_shardd_v1_restore_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1178,7 +1355,7 @@ func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsResponse.ProtoReflect.Descriptor instead.
 func (*IngestRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{11}
 }
 
 type CopyRowsRequest struct {
@@ -1192,7 +1369,7 @@ type CopyRowsRequest struct {
 
 func (x *CopyRowsRequest) Reset() {
 	*x = CopyRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[10]
+	mi := &file_shardd_v1_restore_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1204,7 +1381,7 @@ func (x *CopyRowsRequest) String() string {
 func (*CopyRowsRequest) ProtoMessage() {}
 
 func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[10]
+	mi := &file_shardd_v1_restore_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1217,7 +1394,7 @@ func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsRequest.ProtoReflect.Descriptor instead.
 func (*CopyRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CopyRowsRequest) GetShardId() uint64 {
@@ -1250,7 +1427,7 @@ type CopyRowsResponse struct {
 
 func (x *CopyRowsResponse) Reset() {
 	*x = CopyRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[11]
+	mi := &file_shardd_v1_restore_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1439,7 @@ func (x *CopyRowsResponse) String() string {
 func (*CopyRowsResponse) ProtoMessage() {}
 
 func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[11]
+	mi := &file_shardd_v1_restore_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1452,7 @@ func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsResponse.ProtoReflect.Descriptor instead.
 func (*CopyRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CopyRowsResponse) GetRows() []*StagedRow {
@@ -1297,7 +1474,7 @@ type StagedRow struct {
 
 func (x *StagedRow) Reset() {
 	*x = StagedRow{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[12]
+	mi := &file_shardd_v1_restore_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1309,7 +1486,7 @@ func (x *StagedRow) String() string {
 func (*StagedRow) ProtoMessage() {}
 
 func (x *StagedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[12]
+	mi := &file_shardd_v1_restore_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1322,7 +1499,7 @@ func (x *StagedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagedRow.ProtoReflect.Descriptor instead.
 func (*StagedRow) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StagedRow) GetKey() []byte {
@@ -1362,7 +1539,7 @@ type ReplayChangesRequest struct {
 
 func (x *ReplayChangesRequest) Reset() {
 	*x = ReplayChangesRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[13]
+	mi := &file_shardd_v1_restore_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1551,7 @@ func (x *ReplayChangesRequest) String() string {
 func (*ReplayChangesRequest) ProtoMessage() {}
 
 func (x *ReplayChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[13]
+	mi := &file_shardd_v1_restore_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1564,7 @@ func (x *ReplayChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayChangesRequest.ProtoReflect.Descriptor instead.
 func (*ReplayChangesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReplayChangesRequest) GetUrl() string {
@@ -1443,7 +1620,7 @@ type ReplayChangesResponse struct {
 
 func (x *ReplayChangesResponse) Reset() {
 	*x = ReplayChangesResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[14]
+	mi := &file_shardd_v1_restore_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1455,7 +1632,7 @@ func (x *ReplayChangesResponse) String() string {
 func (*ReplayChangesResponse) ProtoMessage() {}
 
 func (x *ReplayChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[14]
+	mi := &file_shardd_v1_restore_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1468,7 +1645,7 @@ func (x *ReplayChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayChangesResponse.ProtoReflect.Descriptor instead.
 func (*ReplayChangesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReplayChangesResponse) GetChanges() uint64 {
@@ -1535,7 +1712,7 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x06rounds\x18\x15 \x01(\x04R\x06rounds\x12!\n" +
 	"\ftotal_rounds\x18\x16 \x01(\x04R\vtotalRounds\x12\x18\n" +
 	"\achanges\x18\x17 \x01(\x04R\achanges\x12\x12\n" +
-	"\x04plan\x18\x18 \x03(\tR\x04plan\"\x8c\x06\n" +
+	"\x04plan\x18\x18 \x03(\tR\x04plan\"\xea\x06\n" +
 	"\vReplayState\x12-\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x17.shardd.v1.StandbyPhaseR\x05phase\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
@@ -1557,7 +1734,11 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\bprogress\x18\x19 \x01(\tR\bprogress\x12\x1f\n" +
 	"\vprogress_ms\x18\x1a \x01(\x04R\n" +
 	"progressMs\x12\x1a\n" +
-	"\bobstacle\x18\x1c \x01(\tR\bobstacle\x12\x14\n" +
+	"\bobstacle\x18\x1c \x01(\tR\bobstacle\x12-\n" +
+	"\x05stage\x18\x1d \x01(\x0e2\x17.shardd.v1.RestoreStageR\x05stage\x12\x1d\n" +
+	"\n" +
+	"restore_id\x18\x1e \x01(\tR\trestoreId\x12\x0e\n" +
+	"\x02at\x18\x1f \x01(\tR\x02at\x12\x14\n" +
 	"\x05token\x18\x11 \x01(\tR\x05token\x12\x14\n" +
 	"\x05owner\x18\x12 \x01(\x04R\x05owner\x12\x14\n" +
 	"\x05epoch\x18\x13 \x01(\x04R\x05epoch\x12\x14\n" +
@@ -1566,7 +1747,12 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\tencrypted\x18\x16 \x01(\bR\tencrypted\x12\x1a\n" +
 	"\brecovery\x18\x17 \x01(\fR\brecovery\x12\x16\n" +
 	"\x06bounds\x18\x18 \x03(\fR\x06bounds\x12\x1c\n" +
-	"\theartbeat\x18\x1b \x01(\x04R\theartbeat\"&\n" +
+	"\theartbeat\x18\x1b \x01(\x04R\theartbeat\"6\n" +
+	"\x15AbandonRestoreRequest\x12\x1d\n" +
+	"\n" +
+	"restore_id\x18\x01 \x01(\tR\trestoreId\"J\n" +
+	"\x16AbandonRestoreResponse\x120\n" +
+	"\arestore\x18\x01 \x01(\v2\x16.shardd.v1.ReplayStateR\arestore\"&\n" +
 	"\x0ePromoteRequest\x12\x14\n" +
 	"\x05force\x18\x01 \x01(\bR\x05force\"C\n" +
 	"\x0fPromoteResponse\x120\n" +
@@ -1621,9 +1807,16 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x15STANDBY_PHASE_SEEDING\x10\x01\x12\x1b\n" +
 	"\x17STANDBY_PHASE_FOLLOWING\x10\x02\x12\x1b\n" +
 	"\x17STANDBY_PHASE_PROMOTING\x10\x03\x12\x1a\n" +
-	"\x16STANDBY_PHASE_PROMOTED\x10\x042\x96\x01\n" +
+	"\x16STANDBY_PHASE_PROMOTED\x10\x04*\x9b\x01\n" +
+	"\fRestoreStage\x12\x1d\n" +
+	"\x19RESTORE_STAGE_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13RESTORE_STAGE_EMPTY\x10\x01\x12\x19\n" +
+	"\x15RESTORE_STAGE_FILLING\x10\x02\x12\x1a\n" +
+	"\x16RESTORE_STAGE_COMPLETE\x10\x03\x12\x1c\n" +
+	"\x18RESTORE_STAGE_DISCARDING\x10\x042\xed\x01\n" +
 	"\x0eRestoreService\x12B\n" +
-	"\aRestore\x12\x19.shardd.v1.RestoreRequest\x1a\x1a.shardd.v1.RestoreResponse0\x01\x12@\n" +
+	"\aRestore\x12\x19.shardd.v1.RestoreRequest\x1a\x1a.shardd.v1.RestoreResponse0\x01\x12U\n" +
+	"\x0eAbandonRestore\x12 .shardd.v1.AbandonRestoreRequest\x1a!.shardd.v1.AbandonRestoreResponse\x12@\n" +
 	"\aPromote\x12\x19.shardd.v1.PromoteRequest\x1a\x1a.shardd.v1.PromoteResponse2\xc2\x02\n" +
 	"\x12RestorePeerService\x12F\n" +
 	"\tStageRows\x12\x1b.shardd.v1.StageRowsRequest\x1a\x1c.shardd.v1.StageRowsResponse\x12I\n" +
@@ -1644,54 +1837,61 @@ func file_shardd_v1_restore_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_restore_proto_rawDescData
 }
 
-var file_shardd_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_shardd_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_shardd_v1_restore_proto_goTypes = []any{
-	(StandbyPhase)(0),             // 0: shardd.v1.StandbyPhase
-	(*RestoreRequest)(nil),        // 1: shardd.v1.RestoreRequest
-	(*RestoreResponse)(nil),       // 2: shardd.v1.RestoreResponse
-	(*ReplayState)(nil),           // 3: shardd.v1.ReplayState
-	(*PromoteRequest)(nil),        // 4: shardd.v1.PromoteRequest
-	(*PromoteResponse)(nil),       // 5: shardd.v1.PromoteResponse
-	(*BackupConfiguration)(nil),   // 6: shardd.v1.BackupConfiguration
-	(*StageRowsRequest)(nil),      // 7: shardd.v1.StageRowsRequest
-	(*StageRowsResponse)(nil),     // 8: shardd.v1.StageRowsResponse
-	(*IngestRowsRequest)(nil),     // 9: shardd.v1.IngestRowsRequest
-	(*IngestRowsResponse)(nil),    // 10: shardd.v1.IngestRowsResponse
-	(*CopyRowsRequest)(nil),       // 11: shardd.v1.CopyRowsRequest
-	(*CopyRowsResponse)(nil),      // 12: shardd.v1.CopyRowsResponse
-	(*StagedRow)(nil),             // 13: shardd.v1.StagedRow
-	(*ReplayChangesRequest)(nil),  // 14: shardd.v1.ReplayChangesRequest
-	(*ReplayChangesResponse)(nil), // 15: shardd.v1.ReplayChangesResponse
-	(*KeyspaceInfo)(nil),          // 16: shardd.v1.KeyspaceInfo
-	(*BalanceLimits)(nil),         // 17: shardd.v1.BalanceLimits
+	(StandbyPhase)(0),              // 0: shardd.v1.StandbyPhase
+	(RestoreStage)(0),              // 1: shardd.v1.RestoreStage
+	(*RestoreRequest)(nil),         // 2: shardd.v1.RestoreRequest
+	(*RestoreResponse)(nil),        // 3: shardd.v1.RestoreResponse
+	(*ReplayState)(nil),            // 4: shardd.v1.ReplayState
+	(*AbandonRestoreRequest)(nil),  // 5: shardd.v1.AbandonRestoreRequest
+	(*AbandonRestoreResponse)(nil), // 6: shardd.v1.AbandonRestoreResponse
+	(*PromoteRequest)(nil),         // 7: shardd.v1.PromoteRequest
+	(*PromoteResponse)(nil),        // 8: shardd.v1.PromoteResponse
+	(*BackupConfiguration)(nil),    // 9: shardd.v1.BackupConfiguration
+	(*StageRowsRequest)(nil),       // 10: shardd.v1.StageRowsRequest
+	(*StageRowsResponse)(nil),      // 11: shardd.v1.StageRowsResponse
+	(*IngestRowsRequest)(nil),      // 12: shardd.v1.IngestRowsRequest
+	(*IngestRowsResponse)(nil),     // 13: shardd.v1.IngestRowsResponse
+	(*CopyRowsRequest)(nil),        // 14: shardd.v1.CopyRowsRequest
+	(*CopyRowsResponse)(nil),       // 15: shardd.v1.CopyRowsResponse
+	(*StagedRow)(nil),              // 16: shardd.v1.StagedRow
+	(*ReplayChangesRequest)(nil),   // 17: shardd.v1.ReplayChangesRequest
+	(*ReplayChangesResponse)(nil),  // 18: shardd.v1.ReplayChangesResponse
+	(*KeyspaceInfo)(nil),           // 19: shardd.v1.KeyspaceInfo
+	(*BalanceLimits)(nil),          // 20: shardd.v1.BalanceLimits
 }
 var file_shardd_v1_restore_proto_depIdxs = []int32{
-	16, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	16, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	6,  // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
+	19, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	19, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	9,  // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
 	0,  // 3: shardd.v1.ReplayState.phase:type_name -> shardd.v1.StandbyPhase
-	16, // 4: shardd.v1.ReplayState.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	3,  // 5: shardd.v1.PromoteResponse.standby:type_name -> shardd.v1.ReplayState
-	17, // 6: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
-	13, // 7: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
-	1,  // 8: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
-	4,  // 9: shardd.v1.RestoreService.Promote:input_type -> shardd.v1.PromoteRequest
-	7,  // 10: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
-	9,  // 11: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
-	11, // 12: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
-	14, // 13: shardd.v1.RestorePeerService.ReplayChanges:input_type -> shardd.v1.ReplayChangesRequest
-	2,  // 14: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
-	5,  // 15: shardd.v1.RestoreService.Promote:output_type -> shardd.v1.PromoteResponse
-	8,  // 16: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
-	10, // 17: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
-	12, // 18: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
-	15, // 19: shardd.v1.RestorePeerService.ReplayChanges:output_type -> shardd.v1.ReplayChangesResponse
-	14, // [14:20] is the sub-list for method output_type
-	8,  // [8:14] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	19, // 4: shardd.v1.ReplayState.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	1,  // 5: shardd.v1.ReplayState.stage:type_name -> shardd.v1.RestoreStage
+	4,  // 6: shardd.v1.AbandonRestoreResponse.restore:type_name -> shardd.v1.ReplayState
+	4,  // 7: shardd.v1.PromoteResponse.standby:type_name -> shardd.v1.ReplayState
+	20, // 8: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
+	16, // 9: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
+	2,  // 10: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
+	5,  // 11: shardd.v1.RestoreService.AbandonRestore:input_type -> shardd.v1.AbandonRestoreRequest
+	7,  // 12: shardd.v1.RestoreService.Promote:input_type -> shardd.v1.PromoteRequest
+	10, // 13: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
+	12, // 14: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
+	14, // 15: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
+	17, // 16: shardd.v1.RestorePeerService.ReplayChanges:input_type -> shardd.v1.ReplayChangesRequest
+	3,  // 17: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
+	6,  // 18: shardd.v1.RestoreService.AbandonRestore:output_type -> shardd.v1.AbandonRestoreResponse
+	8,  // 19: shardd.v1.RestoreService.Promote:output_type -> shardd.v1.PromoteResponse
+	11, // 20: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
+	13, // 21: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
+	15, // 22: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
+	18, // 23: shardd.v1.RestorePeerService.ReplayChanges:output_type -> shardd.v1.ReplayChangesResponse
+	17, // [17:24] is the sub-list for method output_type
+	10, // [10:17] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_restore_proto_init() }
@@ -1707,8 +1907,8 @@ func file_shardd_v1_restore_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_restore_proto_rawDesc), len(file_shardd_v1_restore_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   15,
+			NumEnums:      2,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

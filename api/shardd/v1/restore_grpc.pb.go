@@ -19,8 +19,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	RestoreService_Restore_FullMethodName = "/shardd.v1.RestoreService/Restore"
-	RestoreService_Promote_FullMethodName = "/shardd.v1.RestoreService/Promote"
+	RestoreService_Restore_FullMethodName        = "/shardd.v1.RestoreService/Restore"
+	RestoreService_AbandonRestore_FullMethodName = "/shardd.v1.RestoreService/AbandonRestore"
+	RestoreService_Promote_FullMethodName        = "/shardd.v1.RestoreService/Promote"
 )
 
 // RestoreServiceClient is the client API for RestoreService service.
@@ -31,8 +32,11 @@ const (
 type RestoreServiceClient interface {
 	// Restore works for as long as the call lasts, and reports each second. After a call that has not reported done, the same
 	// request goes on where that one has stopped. ALREADY_EXISTS: the target is not empty. DATA_LOSS: the backup is damaged.
-	// RESOURCE_EXHAUSTED: a disk is too full.
+	// RESOURCE_EXHAUSTED: a disk is too full. Clients can neither read nor write the target until the restore is done or abandoned.
 	Restore(ctx context.Context, in *RestoreRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RestoreResponse], error)
+	// AbandonRestore gives up an unfinished restore: it deletes the rows that were restored, and opens the target again. A restore that
+	// has all its rows keeps them. It may be repeated. NOT_FOUND: there is no such restore.
+	AbandonRestore(ctx context.Context, in *AbandonRestoreRequest, opts ...grpc.CallOption) (*AbandonRestoreResponse, error)
 	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
 	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot read the archive.
 	Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error)
@@ -65,6 +69,16 @@ func (c *restoreServiceClient) Restore(ctx context.Context, in *RestoreRequest, 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestoreService_RestoreClient = grpc.ServerStreamingClient[RestoreResponse]
 
+func (c *restoreServiceClient) AbandonRestore(ctx context.Context, in *AbandonRestoreRequest, opts ...grpc.CallOption) (*AbandonRestoreResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AbandonRestoreResponse)
+	err := c.cc.Invoke(ctx, RestoreService_AbandonRestore_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *restoreServiceClient) Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PromoteResponse)
@@ -83,8 +97,11 @@ func (c *restoreServiceClient) Promote(ctx context.Context, in *PromoteRequest, 
 type RestoreServiceServer interface {
 	// Restore works for as long as the call lasts, and reports each second. After a call that has not reported done, the same
 	// request goes on where that one has stopped. ALREADY_EXISTS: the target is not empty. DATA_LOSS: the backup is damaged.
-	// RESOURCE_EXHAUSTED: a disk is too full.
+	// RESOURCE_EXHAUSTED: a disk is too full. Clients can neither read nor write the target until the restore is done or abandoned.
 	Restore(*RestoreRequest, grpc.ServerStreamingServer[RestoreResponse]) error
+	// AbandonRestore gives up an unfinished restore: it deletes the rows that were restored, and opens the target again. A restore that
+	// has all its rows keeps them. It may be repeated. NOT_FOUND: there is no such restore.
+	AbandonRestore(context.Context, *AbandonRestoreRequest) (*AbandonRestoreResponse, error)
 	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
 	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot read the archive.
 	Promote(context.Context, *PromoteRequest) (*PromoteResponse, error)
@@ -100,6 +117,9 @@ type UnimplementedRestoreServiceServer struct{}
 
 func (UnimplementedRestoreServiceServer) Restore(*RestoreRequest, grpc.ServerStreamingServer[RestoreResponse]) error {
 	return status.Error(codes.Unimplemented, "method Restore not implemented")
+}
+func (UnimplementedRestoreServiceServer) AbandonRestore(context.Context, *AbandonRestoreRequest) (*AbandonRestoreResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AbandonRestore not implemented")
 }
 func (UnimplementedRestoreServiceServer) Promote(context.Context, *PromoteRequest) (*PromoteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Promote not implemented")
@@ -136,6 +156,24 @@ func _RestoreService_Restore_Handler(srv interface{}, stream grpc.ServerStream) 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestoreService_RestoreServer = grpc.ServerStreamingServer[RestoreResponse]
 
+func _RestoreService_AbandonRestore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AbandonRestoreRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestoreServiceServer).AbandonRestore(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RestoreService_AbandonRestore_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestoreServiceServer).AbandonRestore(ctx, req.(*AbandonRestoreRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _RestoreService_Promote_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PromoteRequest)
 	if err := dec(in); err != nil {
@@ -161,6 +199,10 @@ var RestoreService_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "shardd.v1.RestoreService",
 	HandlerType: (*RestoreServiceServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "AbandonRestore",
+			Handler:    _RestoreService_AbandonRestore_Handler,
+		},
 		{
 			MethodName: "Promote",
 			Handler:    _RestoreService_Promote_Handler,

@@ -71,6 +71,8 @@ func goldenValues() map[string]struct {
 	rotating.Atomic.Rotations, rotating.Atomic.Generations = 0x73, 2
 	overtaken := rotating
 	overtaken.Atomic.OpenIntent, overtaken.Atomic.ReplayEpoch = 0x7475767778797a7b, 9
+	restoring := overtaken
+	restoring.Atomic.Restoring = "\x02\x02a\x02\x02c"
 	born := Session{ID: 5, Sequence: 6, Born: 0x73, Data: []byte{}}
 	merging := applied
 	merging.Freeze = &Freeze{ID: 0x51, Into: 6, IntoEpoch: base.Epoch{ConfVer: 2, Version: 9}, Index: 0x52}
@@ -114,6 +116,8 @@ func goldenValues() map[string]struct {
 		"applied_v2_requests": {enc(AppliedLen(&rotating), func(b []byte) { PutApplied(b, &rotating) }), rotating,
 			func(b []byte) (any, error) { return DecodeApplied(b) }},
 		"applied_v2_intent": {enc(AppliedLen(&overtaken), func(b []byte) { PutApplied(b, &overtaken) }), overtaken,
+			func(b []byte) (any, error) { return DecodeApplied(b) }},
+		"applied_v2_restoring": {enc(AppliedLen(&restoring), func(b []byte) { PutApplied(b, &restoring) }), restoring,
 			func(b []byte) (any, error) { return DecodeApplied(b) }},
 		"session_v2": {enc(SessionLen(born), func(b []byte) { PutSession(b, born) }), born,
 			func(b []byte) (any, error) { return DecodeSession(sessionKey(7, int(born.ID)), b) }},

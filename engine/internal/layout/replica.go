@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // A new shard starts at this index and term instead of through raft.Bootstrap. A replica with an empty log therefore always needs
@@ -73,6 +74,9 @@ type Atomic struct {
 
 	ReplayEpoch uint64 // the highest epoch of a replay that has written to the shard
 	Closed      ClosedSpan
+	// Restoring is the routing keys of unfinished restores, which clients can neither read nor write. Only those within the shard
+	// count, because a split copies all of them.
+	Restoring wire.PackedSpans
 }
 
 // ClosedSpan is the routing keys that only a replay may write, because the cluster is a standby for them. It may reach beyond the

@@ -55,11 +55,13 @@ const (
 	partFreeze byte = 1
 	partMerges byte = 2
 	partEnd    byte = 4
-	partAtomic byte = 8 // the same
+	partAtomic byte = 8
 
 	partRequests byte = 16
 	partReplay   byte = 32
 	partIntent   byte = 64 // stored before partReplay
+
+	partRestoring byte = 128 // written from clusterversion.V8 on, and stored before partReplay
 )
 
 // Check verifies that b has layout version 1 and want bytes. If exact is false, b may be longer.
@@ -228,6 +230,9 @@ func AppliedLen(a *AppliedState) int {
 	if a.Atomic.OpenIntent != 0 {
 		n += 8
 	}
+	if a.Atomic.Restoring != "" {
+		n += 4 + len(a.Atomic.Restoring)
+	}
 	if t := &a.Atomic; t.ReplayEpoch != 0 {
 		n += replayFixedLen + len(t.Closed.Start) + len(t.Closed.End)
 	}
@@ -300,6 +305,11 @@ func PutApplied(dst []byte, a *AppliedState) {
 		*parts |= partIntent
 		put(a.Atomic.OpenIntent)
 	}
+	if keys := a.Atomic.Restoring; keys != "" {
+		*parts |= partRestoring
+		binary.BigEndian.PutUint32(dst[at:], uint32(len(keys)))
+		at += 4 + copy(dst[at+4:], keys)
+	}
 	if t := &a.Atomic; t.ReplayEpoch != 0 {
 		*parts |= partReplay
 		put(t.ReplayEpoch, t.Closed.Epoch)
@@ -339,13 +349,11 @@ func DecodeApplied(b []byte) (AppliedState, error) {
 	return a, nil
 }
 
-// decodeParts reads the parts that most shards do not have, and returns what follows them.
+// decodeParts reads the parts that most shards do not have, and returns what follows them. All bits of the first byte are
+// taken, so another part needs a new layout version.
 func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error) {
 	fail := func(why string) ([]byte, error) { return nil, fmt.Errorf("%s: %s: %w", what, why, storeerr.ErrCorrupt) }
 	parts, b := b[0], b[1:]
-	if parts&^(partFreeze|partMerges|partEnd|partAtomic|partRequests|partReplay|partIntent) != 0 {
-		return nil, fmt.Errorf("%s: unknown parts %#x: %w", what, parts, base.ErrNewer)
-	}
 	if parts&partFreeze != 0 {
 		if len(b) < freezeLen {
 			return fail("the freeze record is truncated")
@@ -389,6 +397,14 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 			return fail("the version of the open intent is truncated or zero")
 		}
 		a.Atomic.OpenIntent, b = U64At(b, 0), b[8:]
+	}
+	if parts&partRestoring != 0 {
+		in := wire.Reader{Rest: b}
+		keys := wire.PackedSpans(in.Take(int(in.Fixed(4))))
+		if in.Err != nil || keys == "" || keys.Unpack().Pack() != keys {
+			return fail("the keys of unfinished restores are truncated or empty")
+		}
+		a.Atomic.Restoring, b = keys, in.Rest
 	}
 	if parts&partReplay == 0 {
 		return b, nil

@@ -346,14 +346,13 @@ func (m *MultiView) AppliedIndexes(shards []*base.Descriptor) (_ []uint64, err e
 	return out, nil
 }
 
-// Stamp returns AppliedState.Stamp of a shard in the view.
-func (m *MultiView) Stamp(shard base.ShardID) (uint64, error) {
+// Applied returns the applied state of a shard in the view.
+func (m *MultiView) Applied(shard base.ShardID) (layout.AppliedState, error) {
 	b, err := m.stored(layout.ShardKey(layout.SpanApplied, shard))
 	if err != nil {
-		return 0, err
+		return layout.AppliedState{}, err
 	}
-	st, err := layout.DecodeApplied(b)
-	return st.Stamp, err
+	return layout.DecodeApplied(b)
 }
 
 // stored returns a copy of the bytes under a key, or nil.

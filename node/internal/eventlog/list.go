@@ -221,6 +221,14 @@ func Restored(req *pb.RestoreRequest, p *pb.RestoreResponse, err error) *pb.Clus
 	return e
 }
 
+// Abandoned returns the event of a restore that was given up.
+func Abandoned(state *pb.ReplayState) *pb.ClusterEvent {
+	if state.BackupId == "" {
+		return &pb.ClusterEvent{Topic: Backups, Summary: "Opened the keys that a lost restore had closed", Warning: true}
+	}
+	return &pb.ClusterEvent{Topic: Backups, Summary: "Abandoned the restore of backup " + state.BackupId, Detail: state.Url}
+}
+
 // Promoted returns the event of a standby's promotion.
 func Promoted(state *pb.ReplayState) *pb.ClusterEvent {
 	if state.Cut == 0 || state.Cut != state.Goal {

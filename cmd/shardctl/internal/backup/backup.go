@@ -39,7 +39,7 @@ backup is encrypted, they write clear backups only if that setting is "none".
 Start with "shardctl backup create URL". These commands require admin rights.`,
 	}
 	c.AddCommand(newBackupCreate(o), newBackupStatus(o), newBackupWatch(o), newBackupCancel(o), newBackupList(o), newBackupVerify(o),
-		newBackupRestore(o), newBackupPromote(o), newBackupDelete(o), newBackupSchedule(o))
+		newBackupRestore(o), newBackupAbandon(o), newBackupPromote(o), newBackupDelete(o), newBackupSchedule(o))
 	return c
 }
 
@@ -234,7 +234,8 @@ type backupJobJSON struct {
 
 	Warning   string `json:"warning,omitempty"`    // of an archive, one to a line
 	CheckedAt string `json:"checked_at,omitempty"` // of an archive: since then, the files of all its times have been looked for
-	// Of a standby.
+	At        string `json:"at,omitempty"`         // of a restore: its restore point
+	// Of a standby, and the last two also of a restore.
 	PromotionRequested bool   `json:"promotion_requested,omitempty"`
 	Progress           string `json:"last_progress,omitempty"`
 	ProgressAt         string `json:"last_progress_at,omitempty"`
@@ -352,7 +353,7 @@ func newBackupStatus(o *env.Conn) *cobra.Command {
 		Long: `Show running, queued and recently finished backup jobs, oldest first. To see the stored backups, run "shardctl backup list URL".
 
 If the cluster has a continuous schedule or is a standby, the command first shows the age of its newest restore point.
-In JSON these are jobs of the kinds archive and standby.`,
+It also shows unfinished restores. In JSON these are jobs of the kinds archive, standby and restore.`,
 		Example: `  shardctl backup status`,
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
@@ -360,8 +361,10 @@ In JSON these are jobs of the kinds archive and standby.`,
 				return err
 			}
 			jobs, continuous := render.ListOf(catalog.GetJobs(), toBackupJobJSON), continuousJobs(catalog, time.Now())
-			if len(continuous) > 0 && !c.asJSON {
-				text := strings.Join(render.ListOf(continuous, describeContinuous), "\n")
+			lines := append(render.ListOf(continuous, describeContinuous), render.ListOf(catalog.GetRestores(), describeRestore)...)
+			continuous = append(continuous, render.ListOf(catalog.GetRestores(), toRestoreJobJSON)...)
+			if len(lines) > 0 && !c.asJSON {
+				text := strings.Join(lines, "\n")
 				if err := c.print(nil, "%s%s", text, render.Either(len(jobs) == 0, "", "\n")); err != nil || len(jobs) == 0 {
 					return err
 				}

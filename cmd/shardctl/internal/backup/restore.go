@@ -27,12 +27,12 @@ func newBackupRestore(o *env.Conn) *cobra.Command {
 		Use:   "restore URL [ID] [KEY --prefix]",
 		Short: "Restore a backup into an empty cluster or under another prefix",
 		Long: `Restore a backup into an empty cluster, or under another prefix of a cluster that has data. Without an ID, the command
-restores the newest backup. The nodes read the backup directly. Rows keep their expiry times and get new, higher
-versions.
+restores the newest backup. If an archive at the URL has newer rows, it asks for --at or an ID instead. The nodes read the
+backup directly. Rows keep their expiry times and get new, higher versions.
 
-The target range must be empty, because a restore never overwrites a row. Rows appear shard by shard, so programs
-should not use the target range until the command has finished. If the restore is interrupted, run the command again,
-and it resumes where it stopped. To finish the replay of a restore with --at, add --resume.
+The target range must be empty, because a restore never overwrites a row. Clients can neither read nor write it
+until the restore has finished. If the restore is interrupted, run the command again, and it resumes where it stopped. To
+give it up, run "shardctl backup abandon".
 
 At its end, the restore activates the keyspaces that it has restored. They continue at a much higher revision and
 without their history. With --keyspace, it restores one keyspace from a backup of the cluster or of that keyspace.
@@ -94,7 +94,7 @@ rejects writes to the target until "shardctl backup promote".`,
 	input.AddPrefix(c, &prefix, 1)
 	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, prepend this text to each key")
 	fl.StringVar(&req.At, "at", "", `restore the archive to a time such as 2030-01-31T11:58:00Z, to "latest", or to TIMELINE/ROUND`)
-	fl.BoolVar(&req.Resume, "resume", false, "with --at, finish an interrupted replay; the target must not have been changed since")
+	fl.BoolVar(&req.Resume, "resume", false, "with --at, finish an interrupted replay even if its target is open; the target must not have been changed since")
 	fl.BoolVar(&req.Follow, "follow", false, "make the cluster a standby that goes on replaying the archive")
 	fl.StringVar(&keyspace, "keyspace", "", "restore only this keyspace")
 	fl.StringVar(&toKeyspace, "to-keyspace", "", "give the keyspace of --keyspace this name (default: the name in the backup)")
@@ -251,6 +251,8 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	return err
 }
 
+const abandonHint = "If `shardctl backup status` lists it, its keys stay closed until then, or until `shardctl backup abandon`."
+
 const replacedOrNot = "Each keyspace is either replaced or as it was. " +
 	"In `shardctl keyspace list`, a replaced one has a much higher revision."
 
@@ -273,17 +275,14 @@ func explainRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest, p *
 	case req.Follow && p.Phase == "replaying":
 		e.Next = strings.TrimSpace(e.Next + " The standby goes on without this command: see `shardctl backup status`.")
 	case req.Follow && p.Phase != "checking":
-		e.Next = strings.TrimSpace(e.Next + " The standby is incomplete, and rejects writes. Run the same command to resume it, or " +
+		e.Next = strings.TrimSpace(e.Next + " The standby is incomplete, and serves no clients. Run the same command to resume it, or " +
 			"`shardctl backup promote --force` to give it up.")
-	case p.Phase == "replaying":
-		e.Next = strings.TrimSpace(e.Next + " The restore is incomplete, and its rows are not consistent. Keep clients away from them, and " +
-			"run the same command with the ID " + p.BackupId + " and --at " + p.At + " --resume.")
 	case p.Phase != "checking" && p.At != "":
-		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete. To resume it, run the same command with --at %s --resume.", e.Next, p.At))
+		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete. To resume it, run the same command with the ID %s and "+
+			"--at %s --resume. %s", e.Next, p.BackupId, p.At, abandonHint))
 	case p.Phase != "checking":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
-			"the ID %s.",
-			e.Next, p.Rows, p.TotalRows, p.BackupId))
+			"the ID %s. %s", e.Next, p.Rows, p.TotalRows, p.BackupId, abandonHint))
 	}
 	return err
 }
