@@ -23,7 +23,7 @@ import (
 func newViews(m *member) *views.Service {
 	n := m.n
 	return views.New(views.Config{
-		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Gate: m.gate, Seal: m.batches.Seal, Scans: n.requests.Scans(),
+		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Seal: m.batches.Seal, Scans: n.requests.Scans(),
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		MaxViews: n.cfg.Settings.MaxViews, MaxKeptBytes: n.cfg.Settings.ViewDiskBytes, Governor: n.governor,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
@@ -130,7 +130,7 @@ func (m *member) restore(ctx context.Context, req *pb.RestoreRequest, report fun
 
 func newWatches(m *member) *watch.Service {
 	return watch.New(watch.Config{
-		Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
+		Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Clock: m.clock, CreatedMS: m.createdMS,
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		// A watch keeps an RPC open on the connection to each peer. Half of the streams there are left for other RPCs.
 		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.watches * 4 / 5, // other nodes get the last fifth

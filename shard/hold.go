@@ -3,7 +3,6 @@ package shard
 import (
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -368,42 +367,6 @@ func (hs *holds) onReplicas(ctx context.Context, replicas []*replica, f func(w *
 	return nil
 }
 
-// Holdable returns the shards of spans that Hold would take now, and how long its caller has to let them rest first (C4).
-func (s *Store) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descriptor, time.Duration, error) {
-	replicas := s.holds.leadersOf(spans)
-	if len(replicas) == 0 {
-		return nil, 0, nil
-	}
-	descs, rests := make([]*base.Descriptor, len(replicas)), make([]time.Duration, len(replicas))
-	if err := s.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
-		if r := replicas[i]; mayHold(r) {
-			descs[i], rests[i] = r.desc.Load(), w.holds.restOf(r)
-		}
-	}); err != nil {
-		return nil, 0, err
-	}
-	return slices.DeleteFunc(descs, func(d *base.Descriptor) bool { return d == nil }), slices.Max(rests), nil
-}
-
-// Hold stops the writes of the shards of spans that this store leads and can hold. It returns once their commits are applied
-// here. The caller calls release in any case, also after an error; that waits until the workers know, or its ctx ends.
-//
-// With Holdable, Pin and Confirm it opens a view below cluster version 5. That pause takes time for each shard, unlike a Reservation's.
-func (s *Store) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, release func(context.Context), err error) {
-	res := s.Reserve()
-	if _, _, err := res.Add(ctx, spans); err != nil {
-		return nil, res.End, err
-	}
-	if _, err := res.Pause(ctx, nil); err != nil {
-		return nil, res.End, err
-	}
-	var shards []HeldShard
-	for _, l := range res.leaders() {
-		shards = append(shards, l.held)
-	}
-	return shards, res.End, res.notifyFollowers(ctx)
-}
-
 // answerQueue is a Waiter whose buffer holds all of its responses.
 type answerQueue chan wire.Answer
 
@@ -440,12 +403,8 @@ type Position struct {
 	Wait  bool // for Pin: the local log reaches Index, so the replica will soon be there
 }
 
-// Pin opens one view, and returns the shards that are exactly at their positions in it. The caller closes the view.
-func (s *Store) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
-	return s.holds.Pin(ctx, at)
-}
-
-func (hs *holds) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
+// pin opens one view, and returns the shards that are exactly at their positions in it. The caller closes the view.
+func (hs *holds) pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
 	var replicas []*replica
 	var wanted []Position
 	for _, p := range at {
@@ -482,27 +441,4 @@ func (hs *holds) Pin(ctx context.Context, at []Position) (*engine.MultiView, []b
 		}
 	}
 	return v, pinned, nil
-}
-
-// Confirm returns nil if this store leads the shards, and none had committed anything behind its position when the call
-// began (C3).
-func (s *Store) Confirm(ctx context.Context, at []Position) error {
-	answers, reqs := make(answerQueue, len(at)), make([]ReadRequest, len(at))
-	for i, p := range at {
-		reqs[i] = ReadRequest{Shard: p.Shard, Req: uint64(i), IndexOnly: true, Waiter: answers}
-	}
-	s.ReadIndex(reqs)
-	for range at {
-		select {
-		case a := <-answers:
-			if p := at[a.Req]; a.Code != wire.OK {
-				return fmt.Errorf("%s cannot confirm its write pause: %s", p.Shard, a.Code)
-			} else if a.Arg != p.Index {
-				return fmt.Errorf("writes to %s were paused at index %d, but its Raft log has advanced to %d", p.Shard, p.Index, a.Arg)
-			}
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
-	return nil
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -31,30 +32,24 @@ func (c *cluster) withoutTicks(f func(ctx context.Context) error) error {
 	return errors.Join(<-done, ctx.Err())
 }
 
-func (c *cluster) holdAll(n *testNode) (at []Position, release func()) {
+// holdAll pauses the shards that a store leads, and returns their positions.
+func (c *cluster) holdAll(n *testNode) (at []Position, r reserved) {
 	c.t.Helper()
-	var held []HeldShard
-	var end func(context.Context)
-	if err := c.withoutTicks(func(ctx context.Context) (err error) {
-		held, end, err = n.store.Hold(ctx, allUserKeys())
-		return err
-	}); err != nil {
-		c.t.Fatal(err)
+	r, _ = c.reserve(n)
+	r.pause()
+	testutil.Must(c.t, c.withoutTicks(r.res.notifyFollowers))
+	for i := range r.res.shares {
+		for _, l := range r.res.shares[i].leaders {
+			at = append(at, Position{Shard: l.r.shard, Index: l.held.Index})
+		}
 	}
-	for _, h := range held {
-		at = append(at, Position{Shard: h.Desc.Shard, Index: h.Index})
-	}
-	return at, func() { _ = c.withoutTicks(func(ctx context.Context) error { end(ctx); return nil }) }
-}
-
-func (c *cluster) confirmHold(n *testNode, at []Position) error {
-	return c.withoutTicks(func(ctx context.Context) error { return n.store.Confirm(ctx, at) })
+	return at, r
 }
 
 // pinning returns the stores that can pin all positions now.
 func (c *cluster) pinning(at []Position) (stores []base.StoreID) {
 	c.each(func(n *testNode) {
-		v, pinned, err := n.store.Pin(c.t.Context(), at)
+		v, pinned, err := n.store.holds.pin(c.t.Context(), at)
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -74,9 +69,9 @@ func TestAHeldLeaderProposesNothingUntilItsLastRelease(t *testing.T) {
 	a := newAnswers(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	split := c.split(lead, 7, side(8, "m"))
-	first()
-	if err := c.confirmHold(lead, at); err != nil || a.missing() != 1 {
-		t.Fatalf("the log has grown: %v, %d writes wait", err, a.missing())
+	first.end()
+	if a.missing() != 1 {
+		t.Fatal("the write has not waited")
 	}
 	if got := c.pinning(at); len(got) != 3 {
 		t.Errorf("only %v know of the last commit", got)
@@ -84,32 +79,12 @@ func TestAHeldLeaderProposesNothingUntilItsLastRelease(t *testing.T) {
 	if e, ok := errors.AsType[*BoundaryError](c.splitOutcome(split).err); !ok || !e.Retry {
 		t.Errorf("split of a held shard: %v", e)
 	}
-	second()
+	second.end()
 	if a.missing() != 0 {
 		t.Error("the write still waits")
 	}
 	if got := c.pinning(at); slices.Contains(got, lead.id) {
 		t.Errorf("%v pin an index that the leader has left", got)
-	}
-}
-
-func TestAHoldThatWasBrokenIsNotConfirmed(t *testing.T) {
-	c, lead := liveShard(t, nil)
-	at, release := c.holdAll(lead)
-	began := lead.Boot()
-	c.put(7, "a", "1")
-	if took := lead.Boot() - began; took < MaxHold || took > 2*MaxHold {
-		t.Errorf("a hold that nobody released has lasted %s", took)
-	}
-	if c.confirmHold(lead, at) == nil {
-		t.Error("confirmed after a write")
-	}
-	release()
-	at, release = c.holdAll(lead)
-	release()
-	c.outcome(c.transfer(lead, 7, 2))
-	if c.confirmHold(lead, at) == nil {
-		t.Error("confirmed by a former leader")
 	}
 }
 
@@ -134,9 +109,10 @@ func TestAShardWhoseRangeIsChangingTakesNoHold(t *testing.T) {
 func TestAHoldWaitsForNoFollowerThatLagsAndWakesNobody(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.untilAsleep(7)
-	at, release := c.holdAll(lead)
-	got, err := c.pinning(at), c.confirmHold(lead, at)
-	if release(); len(at) != 1 || len(got) != 3 || err != nil || !c.asleep(7) {
+	at, held := c.holdAll(lead)
+	got, err := c.pinning(at), errors.Join(held.resume(), held.confirm())
+	held.end()
+	if len(at) != 1 || len(got) != 3 || err != nil || !c.asleep(7) {
 		t.Errorf("%v pinned on %v, confirmed: %v, asleep: %t", at, got, err, c.asleep(7))
 	}
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
@@ -151,7 +127,9 @@ func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	rest := func() (d time.Duration) {
 		if err := c.withoutTicks(func(ctx context.Context) (err error) {
-			_, d, err = lead.store.Holdable(ctx, allUserKeys())
+			res := lead.store.Reserve()
+			defer res.End(ctx)
+			_, d, err = res.Add(ctx, allUserKeys())
 			return err
 		}); err != nil {
 			t.Fatal(err)
@@ -163,8 +141,8 @@ func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	c.tick()
 	_, second := c.holdAll(lead) // holds that overlap count once, even if the later one ends first
 	c.tick()
-	second()
-	first()
+	second.end()
+	first.end()
 	if got, want := rest(), 20*(lead.Boot()-began)-restCredit; got != want {
 		t.Errorf("rests for %s, want %s", got, want)
 	}
@@ -172,7 +150,8 @@ func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 
 	_, abandoned := c.holdAll(lead)
 	c.ticks(6)
-	if abandoned(); rest() > 4*time.Second {
+	abandoned.end()
+	if rest() > 4*time.Second {
 		t.Errorf("after a hold that has reached its limit it rests for %s", rest())
 	}
 }

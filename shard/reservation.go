@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -60,17 +59,6 @@ func (res *Reservation) shareOf(w *worker) *reservedShare {
 		w.holds.join(p)
 	}
 	return p
-}
-
-// leaders returns the reserved leaders. Pause must have succeeded.
-func (res *Reservation) leaders() (out []*reservedLeader) {
-	for i := range res.shares {
-		for _, l := range res.shares[i].leaders {
-			out = append(out, l)
-		}
-	}
-	slices.SortFunc(out, func(a, b *reservedLeader) int { return bytes.Compare(a.held.Desc.Start, b.held.Desc.Start) })
-	return out
 }
 
 // Add reserves the shards of spans that this store leads, except those that are splitting, merging or changing their leader. It
@@ -257,8 +245,9 @@ func (res *Reservation) notifyFollowers(ctx context.Context) error {
 	})
 }
 
-// Pin is Store.Pin for the followers that Pause has stopped. They apply entries up to their positions, and go on once the view is
-// open. Their leaders' stores must call Pin too, which tells the followers what is committed.
+// Pin opens a view of the followers that Pause has stopped, and returns the shards that are exactly at their positions in it. They
+// apply entries up to there, and go on once the view is open. Their leaders' stores must call Pin too, which tells the followers what
+// is committed. The caller closes the view.
 func (res *Reservation) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
 	limit := func(limits map[base.ShardID]uint64) error {
 		return res.onShares(ctx, func(w *worker, p *reservedShare) error {
@@ -277,7 +266,7 @@ func (res *Reservation) Pin(ctx context.Context, at []Position) (*engine.MultiVi
 	if err := res.notifyFollowers(ctx); err != nil {
 		return nil, nil, err
 	}
-	return res.store.Pin(ctx, at)
+	return res.store.holds.pin(ctx, at)
 }
 
 // End ends the reservation and its pause. It waits until the workers know, or ctx ends.

@@ -122,7 +122,11 @@ func TestAReservationThatWasBrokenIsNotConfirmed(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	outlasted, _ := c.reserve(lead)
 	outlasted.pause()
+	began := lead.Boot()
 	c.put(7, "a", "2")
+	if took := lead.Boot() - began; took < MaxHold || took > 2*MaxHold {
+		t.Errorf("a pause that nobody has ended has lasted %s", took)
+	}
 	if outlasted.resume() == nil {
 		t.Error("no error after a write during the pause")
 	}

@@ -43,8 +43,7 @@ type Cursor struct {
 
 const cursorFormat = 1
 
-// originShift puts the origin into the upper half of each encoded epoch, which no epoch reaches. Releases that know no origin
-// can read such a cursor, and their clients hand the origin back unchanged.
+// originShift puts the origin into the upper half of each encoded epoch, which no epoch reaches. A stored cursor may have it in only some of them.
 const originShift = 32
 
 // MaxCursorText bounds the text of a cursor, in bytes. A shard takes about 40 and its bounds.

@@ -66,8 +66,7 @@ func TestEncodingsStayAndRefuseTheirPrefixes(t *testing.T) {
 	}
 }
 
-// An older release takes the origin for a part of the epoch. It hands it back, except for the keys that it has served itself.
-func TestTheOriginOfACursorPassesThroughOlderReleases(t *testing.T) {
+func TestAStoredCursorMayHaveItsOriginInOnlySomePositions(t *testing.T) {
 	_, want := samples()
 	want.Origin = math.MaxUint32
 	old := Cursor{Cluster: want.Cluster, Positions: slices.Clone(want.Positions)}

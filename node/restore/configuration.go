@@ -45,8 +45,6 @@ func (j *job) readConfiguration() (err error) {
 	case len(j.req.Prefix)+len(j.req.ToPrefix) > 0 || j.req.OnlyKeyspaces:
 		return status.Error(codes.InvalidArgument, "the configuration is that of the whole cluster, so it cannot be restored with a "+
 			"prefix or a single keyspace")
-	case j.cfg.Admin == nil:
-		return status.Error(codes.Unimplemented, "this node cannot apply a configuration")
 	case j.isUnauthenticated():
 		return status.Errorf(codes.FailedPrecondition, "backup %s is not encrypted although this node has backup-key-file, so anybody "+
 			"who can write to the location could have chosen its admins: choose an encrypted backup. %s", j.manifest.ID, byHand)
@@ -119,7 +117,7 @@ func (j *job) configurePlacement(ctx context.Context, s *survey) error {
 	}); err != nil {
 		return err
 	}
-	j.plan = newPlan(j.manifest, j.from, j.to, j.rulesAfter)
+	j.plan = newPlan(j.manifest, j.from, j.to, j.cfg.RulesAfter)
 	j.exclude(s)
 	return nil
 }

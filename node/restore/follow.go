@@ -62,7 +62,7 @@ func (s *Service) Follow(ctx context.Context, leads func() bool) {
 		case !isStandby(state):
 		case state.Phase != seeding || state.Promote:
 			s.runTerm(ctx, state.Force, leads)
-		case heartbeat != 0 && s.cfg.Clock.Boot()-heardAt > maxSilence: // an older release sends no heartbeat
+		case s.cfg.Clock.Boot()-heardAt > maxSilence:
 			s.reportSilence(ctx, placement.StandbyKey(), heartbeat, "the restore of the backup shows no sign of life: "+
 				"repeat `shardctl backup restore --follow` if it has ended, or give the standby up with `shardctl backup promote --force`")
 			heardAt = s.cfg.Clock.Boot()
@@ -225,7 +225,7 @@ func (f *follower) record(ctx context.Context, asked bool, failure error) error 
 func (f *follower) checkPromotion(ctx context.Context) error {
 	now, began := checkedState{f.state.Cut, f.cfg.Gate.Active()}, f.cfg.Clock.Boot()
 	isDue := now != f.checked && began >= f.checkAt
-	if !isDue || f.cfg.Obstacle == nil || f.state.Promote || !isConsistent(f.state) {
+	if !isDue || f.state.Promote || !isConsistent(f.state) {
 		return nil
 	}
 	checking, cancel := context.WithTimeout(ctx, callTimeout)

@@ -14,7 +14,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -37,6 +36,10 @@ type Keyspaces interface {
 	// Within calls visit for the keyspaces that touch a span, with the routing keys that their rows begin with. The first is
 	// that of the rows which the keyspace serves.
 	Within(ctx context.Context, span wire.Span, visit func(info *pb.KeyspaceInfo, prefixes [][]byte)) error
+	// HasUsers reports whether a head row, which may be nil or damaged, can be that of a keyspace with users.
+	HasUsers(head []byte) bool
+	// ChangeOfUsers says how the protection of a keyspace changes if the rows of a head replace it, or returns "".
+	ChangeOfUsers(ctx context.Context, name string, head []byte) (string, error)
 	// Reserve enters a keyspace in the catalog.
 	Reserve(ctx context.Context, name string, id uint64) error
 	// Activate makes a restored keyspace serve requests. The note is for the operator, and may be empty.
@@ -200,9 +203,6 @@ func (j *job) meet(ctx context.Context, s *survey, e existingKeyspace, saved []*
 	case len(saved) > 1 || saved[0].state != stateActive || !j.covers(saved[0]):
 		return false, finalError{status.Errorf(codes.FailedPrecondition, "keyspace %s is not replaced, because the restore would not bring "+
 			"one whole, active keyspace of that name: choose another backup or prefix", name)}
-	case !j.cfg.Gate.Allows(clusterversion.V5):
-		return false, finalError{status.Errorf(codes.FailedPrecondition, "replacing keyspace %s needs cluster version %s: upgrade all nodes, "+
-			"and see `shardctl upgrade status`", name, clusterversion.V5)}
 	default:
 		s.replacing, s.replaced = append(s.replacing, saved[0]), append(s.replaced, e.info)
 	}

@@ -14,7 +14,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
@@ -33,8 +32,6 @@ func (s *Service) findPoint(ctx context.Context, storage backup.Storage, req *pb
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	case len(req.Token) > maxToken:
 		return nil, status.Errorf(codes.InvalidArgument, "the token has %d bytes, but the limit is %d", len(req.Token), maxToken)
-	case !s.cfg.Gate.Allows(clusterversion.V5):
-		return nil, status.Error(codes.FailedPrecondition, "a restore from an archive needs cluster version 5: see `shardctl upgrade status`")
 	}
 	source, err := backup.FindPoint(ctx, storage, at, req.BackupId)
 	if err == nil && !req.Follow { // a standby catches up, or reports that it cannot

@@ -23,19 +23,10 @@ import (
 //
 // A keyspace that only gets another name stays protected.
 
-// userInspector is the part of Keyspaces that knows about users. It is optional, because that interface was released without it.
-type userInspector interface {
-	// HasUsers reports whether a head row, which may be nil or damaged, can be that of a keyspace with users.
-	HasUsers(head []byte) bool
-	// ChangeOfUsers says how the protection of a keyspace changes if the rows of a head replace it, or returns "".
-	ChangeOfUsers(ctx context.Context, name string, head []byte) (string, error)
-}
-
 // protectKeyspaces adds to a survey what has to be left out, and what the operator has to know.
 func (j *job) protectKeyspaces(ctx context.Context, s *survey) error {
-	users, known := j.cfg.Keyspaces.(userInspector)
-	for i := 0; known && i < len(s.replacing); i++ {
-		note, err := users.ChangeOfUsers(ctx, s.replacing[i].name, s.replacing[i].head)
+	for _, k := range s.replacing {
+		note, err := j.cfg.Keyspaces.ChangeOfUsers(ctx, k.name, k.head)
 		if err != nil {
 			return finalUnlessTransient(err)
 		}
@@ -62,7 +53,7 @@ func (j *job) protectKeyspaces(ctx context.Context, s *survey) error {
 			}
 			s.notes = append(s.notes, fmt.Sprintf("keyspace %s is left out, because its rows would be unprotected under another prefix: "+
 				"restore it with --keyspace %[1]s --to-keyspace NAME", k.name))
-		case known && users.HasUsers(k.head):
+		case j.cfg.Keyspaces.HasUsers(k.head):
 			return finalError{status.Errorf(codes.FailedPrecondition, "the rows of keyspace %s would become ordinary keys, and could show "+
 				"the hashes of its users' passwords: restore it with --keyspace %[1]s --to-keyspace NAME", k.name)}
 		default:
@@ -134,7 +125,7 @@ func (j *job) sourceKeyspaces(ctx context.Context, prefix []byte) ([]*savedKeysp
 		prefix = wire.KeyspaceRoot().Start
 	}
 	inPlace := *j
-	inPlace.plan = newPlan(j.manifest, prefix[1:], prefix[1:], j.rulesAfter)
+	inPlace.plan = newPlan(j.manifest, prefix[1:], prefix[1:], j.cfg.RulesAfter)
 	found, _, gone, err := inPlace.readKeyspaces(ctx, inPlace.target, nil)
 	for _, span := range gone {
 		name := rowKey.FindSubmatch(span.Start[1+len(base.KeyspaceRoot):])[1]

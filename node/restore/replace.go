@@ -54,7 +54,7 @@ func (j *job) beginReplacement(ctx context.Context, k *savedKeyspace) (*replacin
 	}
 	from, to := slices.Concat(j.from, k.prefix[1+len(j.to):]), r.Prefix()
 	r.job = &job{
-		Service: j.Service, plan: newPlan(j.manifest, from, to, j.rulesAfter), meter: j.meter, req: j.req, log: j.log.With("keyspace", k.name),
+		Service: j.Service, plan: newPlan(j.manifest, from, to, j.cfg.RulesAfter), meter: j.meter, req: j.req, log: j.log.With("keyspace", k.name),
 		manifest: j.manifest, point: j.point, rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
 		done: wire.Spans{{Start: base.UserKey(slices.Concat(to, []byte(headSuffix))), End: base.UserKey(base.PrefixEnd(to))}},
 	}

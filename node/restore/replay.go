@@ -338,9 +338,6 @@ func (r *replayer) workers() []base.StoreID {
 		r.shunned = make(map[base.StoreID]time.Duration)
 	}
 	nodes := []base.StoreID{r.cfg.Node}
-	if r.cfg.Peers == nil {
-		return nodes
-	}
 	for _, node := range r.cfg.Peers() {
 		if node != r.cfg.Node && r.shunned[node] <= r.cfg.Clock.Boot() {
 			nodes = append(nodes, node)

@@ -108,8 +108,6 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		return nil, status.Error(codes.InvalidArgument, "a restore can either replace or keep the keyspaces that exist: choose one")
 	case req.Resume && (req.At == "" || req.Follow):
 		return nil, status.Error(codes.InvalidArgument, "--resume is only for a restore with --at: other restores resume without it")
-	case !s.cfg.Gate.Allows(clusterversion.V2):
-		return nil, status.Error(codes.FailedPrecondition, "a restore needs cluster version 2: see `shardctl upgrade status`")
 	}
 	storage, err := backup.Open(req.Url, s.cfg.Storage)
 	if err != nil {
@@ -141,10 +139,6 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	} else if m, notes, err = backup.FindBackup(ctx, storage, req.BackupId, earlier); err != nil {
 		return nil, longjob.Status(err)
 	}
-	if m.KeyID != "" && !s.cfg.Gate.Allows(clusterversion.V5) { // a node of an older release would report damage
-		return nil, status.Errorf(codes.FailedPrecondition, "backup %s is encrypted, so its restore needs cluster version 5: "+
-			"see `shardctl upgrade status`", m.ID)
-	}
 	j := &job{
 		Service: s, manifest: m, point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
 		workers: max(s.cfg.Nodes(), stagers),
@@ -159,7 +153,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if j.rules, err = s.cfg.Rules(ctx); err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	j.plan = newPlan(m, req.Prefix, to, j.rulesAfter)
+	j.plan = newPlan(m, req.Prefix, to, j.cfg.RulesAfter)
 	if j.plan == nil {
 		return nil, status.Errorf(codes.InvalidArgument,
 			"backup %s covers the keys from %q to %q, and the prefix %q is outside that range",
@@ -199,14 +193,6 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	return j, nil
 }
 
-// rulesAfter is Config.RulesAfter with its default.
-func (j *job) rulesAfter(restored uint64) SplitRules {
-	if j.cfg.RulesAfter == nil {
-		return j.rules
-	}
-	return j.cfg.RulesAfter(restored)
-}
-
 func (j *job) run(ctx context.Context) error {
 	if j.req.Follow {
 		return j.seed(ctx)
@@ -235,7 +221,7 @@ func (j *job) run(ctx context.Context) error {
 		return err
 	}
 	if j.req.DryRun {
-		return j.retry(ctx, func() error { return j.rehearse(ctx, s) })
+		return j.retry(ctx, func() error { return j.rehearse(ctx) })
 	}
 	if j.interrupted { // its rows are gone, so nobody may resume it
 		if err := j.retry(ctx, func() error {

@@ -48,7 +48,7 @@ const (
 	storageTimeout = 30 * time.Second
 )
 
-// Config is what a Service needs of its node. All fields but Peers, RulesAfter, Admin, CheckAccess and Activate are required.
+// Config is what a Service needs of its node. All fields are required.
 type Config struct {
 	Node    base.StoreID
 	Store   *shard.Store
@@ -60,7 +60,7 @@ type Config struct {
 
 	// Nodes returns the size of the cluster.
 	Nodes func() int
-	// Peers returns the other nodes. If it is nil, this node replays an archive alone.
+	// Peers returns the other nodes.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
 	// Locate returns the shard of a routing key, as its leader knows it.
@@ -69,7 +69,7 @@ type Config struct {
 	AtLeader func(ctx context.Context, id base.ShardID, call func(base.StoreID) error) error
 	Rules    func(context.Context) (SplitRules, error)
 	// RulesAfter returns the rules as they will be once a restore has added so many bytes to the cluster, because the split
-	// size may grow with the stores. If it is nil, the result of Rules stays in force.
+	// size may grow with the stores.
 	RulesAfter func(restored uint64) SplitRules
 	Split      func(ctx context.Context, d *base.Descriptor, keys [][]byte) error
 	// Scatter spreads the shards of a span over the nodes, and waits for that.
@@ -83,14 +83,10 @@ type Config struct {
 	// access document in force, and otherwise returns the version of the present one. Rules must see what Admin has just applied.
 	Admin       Admin
 	CheckAccess func(ctx context.Context, yaml string) (version uint64, err error)
-	// Obstacle says why the keyspaces in a span could not be activated, or returns "". If it is nil, a standby does not check that.
+	// Obstacle says why the keyspaces in a span could not be activated, or returns "".
 	Obstacle func(context.Context, wire.Span) (string, error)
-	// OnPromoted is called on the node that has promoted the standby. It may be nil.
+	// OnPromoted is called on the node that has promoted the standby.
 	OnPromoted func(*pb.ReplayState)
-	// Activate makes a restored keyspace serve requests. It is used only if Keyspaces is nil.
-	//
-	// Deprecated: Set Keyspaces, with which a restore also spares existing keyspaces.
-	Activate func(context.Context, *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error)
 
 	Clock      clock.Clock
 	Logger     *slog.Logger
@@ -123,7 +119,7 @@ func New(cfg Config) *Service {
 	cfg.Storage = backup.WithTimeout(cfg.Storage, storageTimeout)
 	f := promutil.With(cfg.Registerer)
 	return &Service{
-		cfg: cfg.withDeprecated(), staging: semaphore.NewWeighted(stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
+		cfg: cfg, staging: semaphore.NewWeighted(stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
 		calls:   semaphore.NewWeighted(math.MaxInt64),
 		running: f.Gauge("shardd_restore_running", "Restores that this node coordinates."),
 		stagedBytes: f.Counter("shardd_restore_staged_bytes_total",

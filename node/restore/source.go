@@ -11,7 +11,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
@@ -63,11 +62,7 @@ func (j *job) readBackup(ctx context.Context, span wire.Span, wanted func(planne
 }
 
 // rehearse is the part of a dry run that finds out what the restore itself would only learn by reading the rows.
-func (j *job) rehearse(ctx context.Context, s *survey) error {
-	if len(s.added) > 0 && !j.cfg.Gate.Allows(clusterversion.V4) {
-		return finalError{status.Errorf(codes.FailedPrecondition, "keyspace %s could not be activated below cluster version %s: "+
-			"see `shardctl upgrade status`", s.added[0].name, clusterversion.V4)}
-	}
+func (j *job) rehearse(ctx context.Context) error {
 	if err := j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID); err != nil {
 		return finalUnlessTransient(err)
 	}

@@ -222,7 +222,7 @@ func (j *job) ingestBase(ctx context.Context) error {
 		return err
 	}
 	if j.req.DryRun {
-		return j.retry(ctx, func() error { return j.rehearse(ctx, &survey{}) })
+		return j.retry(ctx, func() error { return j.rehearse(ctx) })
 	}
 	r := &replayer{Service: j.Service, key: placement.StandbyKey(), retry: j.retry}
 	if err := r.claim(ctx, func(old *pb.ReplayState) (_ *pb.ReplayState, err error) {
@@ -374,9 +374,7 @@ func (r *replayer) promote(ctx context.Context) error {
 	}
 	r.cfg.Logger.Info("the standby is promoted", "url", r.state.Url, "restore_point", time.UnixMilli(int64(r.state.MomentMs)).UTC(),
 		"consistent", isConsistent(r.state))
-	if r.cfg.OnPromoted != nil {
-		r.cfg.OnPromoted(r.state)
-	}
+	r.cfg.OnPromoted(r.state)
 	return nil
 }
 
@@ -391,7 +389,7 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 	}
 	state, err := s.changeState(ctx, placement.StandbyKey(), func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) {
 		switch {
-		case state == nil && req.Force && recovered != 0 && s.cfg.Gate.Allows(clusterversion.V5):
+		case state == nil && req.Force && recovered != 0:
 			// A recovery that has created a new meta shard has lost the record, but the shards may still be closed.
 			return &pb.ReplayState{Phase: promoting, Promote: true, Force: true}, nil
 		case state == nil:
@@ -490,7 +488,7 @@ func (s *Service) Warning() string {
 	return ""
 }
 
-// obstacleOf also looks at the phase, because an older release promotes a standby without clearing the obstacle.
+// obstacleOf also looks at the phase, because the record of a standby that an older release has promoted may still have an obstacle.
 func obstacleOf(state *pb.ReplayState) string {
 	if state.GetPhase() != following || state.Obstacle == "" {
 		return ""

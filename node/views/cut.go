@@ -14,7 +14,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
@@ -40,12 +39,8 @@ const (
 
 // Cut returns the shards of ranges as they were at one instant during the call. No ranges mean all keys. Each shard has its
 // timestamp, and the nodes of its replicas, the leader first. Cut pauses writes as OpenView does, but makes one attempt and copies
-// nothing, so the plan's id serves only for Overlay. It needs cluster version 5.
+// nothing, so the plan's id serves only for Overlay.
 func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan, error) {
-	if !s.cfg.Gate.Allows(clusterversion.V5) {
-		return nil, status.Errorf(codes.FailedPrecondition, "a cut needs cluster version 5, but the cluster is at %s: "+
-			"upgrade all nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
-	}
 	o, err := s.newOrder(&pb.OpenViewRequest{Ranges: ranges}, callerOf(ctx))
 	if err != nil {
 		return nil, err
@@ -107,12 +102,6 @@ func (t *try) settle() error {
 	return nil
 }
 
-// forgetShards drops what the attempt has learned.
-func (t *try) forgetShards() {
-	t.census = newCensus(slices.Clone(t.toHold))
-	t.reservations = make(map[base.StoreID]uint64)
-}
-
 // sameReservation returns an error if a node has replaced the reservation that its earlier responses belong to. The new one would
 // not watch the shards of those responses.
 func (t *try) sameReservation(node base.StoreID, reservation uint64) error {
@@ -160,17 +149,13 @@ type surveyed struct {
 
 // survey finds the leaders. A view that cannot be had fails here, before it has stopped any write.
 func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
-	t.forgetShards()
+	t.census = newCensus(slices.Clone(t.toHold))
+	t.reservations = make(map[base.StoreID]uint64)
 	sv := &surveyor{
 		t: t, replies: longjob.NewReplies[surveyed](len(t.nodes) + len(t.s.allNodes())), pending: make(map[base.StoreID]bool),
 		responded: make(map[base.StoreID]bool), refusals: make(map[base.StoreID]string), err: errUncovered,
 	}
-	if t.reserves {
-		sv.reserveAll(ctx)
-	} else {
-		sv.ask(toEach(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.share}))
-		sv.replies.Until(ctx, sv.take)
-	}
+	sv.reserveAll(ctx)
 	if len(sv.refusals) > 0 {
 		sv.replies.Within(ctx, stragglerWait, func(r longjob.Reply[surveyed]) { sv.take(r) })
 	}
@@ -312,10 +297,6 @@ func (t *try) hold(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return t.countParts(ctx)
-}
-
-func (t *try) countParts(ctx context.Context) error {
 	unsealed, err := countParts(ctx, slices.Collect(maps.Keys(t.withParts)), t.keys, t.s.cfg.Seal)
 	t.toHold = wire.Union(append(t.toHold, unsealed...))
 	return err
@@ -324,11 +305,7 @@ func (t *try) countParts(ctx context.Context) error {
 // release ends the holds. Its beginning is the moment of the cut.
 func (t *try) release(ctx context.Context) error {
 	t.moment = t.s.cfg.Clock.Wall()
-	return t.callRelease(ctx, toEach(t.leaders, &pb.ReleaseShardsRequest{ViewId: t.id, Reserved: true}))
-}
-
-func (t *try) callRelease(ctx context.Context, reqs map[base.StoreID]*pb.ReleaseShardsRequest) error {
-	s := t.s
+	s, reqs := t.s, toEach(t.leaders, &pb.ReleaseShardsRequest{ViewId: t.id, Reserved: true})
 	return callAll(s, bind(s, s.ReleaseShards, peerClient.ReleaseShards), reqs).Each(ctx,
 		func(_ base.StoreID, resp *pb.ReleaseShardsResponse) error {
 			t.heldUS = max(t.heldUS, resp.HeldUs)

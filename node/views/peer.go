@@ -10,31 +10,14 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
 
-// SurveyShards implements ViewPeerService.
-func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
-	if req.ViewId != "" {
-		return s.reserve(req)
-	}
-	descs, rest, err := s.cfg.Store.Holdable(ctx, spansOf(req.Ranges))
-	if err != nil {
-		return nil, err
-	}
-	resp := &pb.SurveyShardsResponse{RestUs: uint64(rest.Microseconds()), Refusal: longjob.Text(s.table.room(req.Principal))}
-	for _, d := range descs {
-		resp.Shards = append(resp.Shards, &pb.HeldShard{EncodedDescriptor: d.Append(nil)})
-	}
-	return resp, nil
-}
-
 // hold is what this node holds for one try.
 type hold struct {
-	shards *shard.Reservation               // nil below cluster version 5
+	shards *shard.Reservation
 	number uint64                           // of the reservation
 	extra  time.Duration                    // see maxExtra
 	locked map[base.ShardID]shard.HeldShard // the described shards that had unresolved batches; guarded by Service.mu
@@ -43,14 +26,6 @@ type hold struct {
 	end  context.CancelFunc
 	over chan struct{} // closed once the shards are released, and took is set
 	took time.Duration
-}
-
-// HoldShards implements ViewPeerService.
-func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.HoldShardsResponse, error) {
-	if req.Reserved {
-		return s.holdReserved(req)
-	}
-	return s.holdUnreserved(req)
 }
 
 func limitOf(req *pb.HoldShardsRequest) time.Duration {
@@ -114,45 +89,6 @@ func positionsOf(shards []*pb.ShardPosition) []shard.Position {
 		out[i] = shard.Position{Shard: base.ShardID(p.ShardId), Index: p.Index, Wait: p.Wait}
 	}
 	return out
-}
-
-// PinShards implements ViewPeerService.
-func (s *Service) PinShards(ctx context.Context, req *pb.PinShardsRequest) (*pb.PinShardsResponse, error) {
-	if err := checkID(req.ViewId); err != nil {
-		return nil, err
-	}
-	if err := s.enter(); err != nil {
-		return nil, err
-	}
-	defer s.running.Done()
-	var pinned []base.ShardID
-	var err error
-	if req.Reserved {
-		pinned, err = s.pinFollowers(req)
-	} else {
-		pinned, err = s.pinUnreserved(ctx, req)
-	}
-	if err != nil {
-		return nil, err
-	}
-	resp := &pb.PinShardsResponse{}
-	for _, id := range pinned {
-		resp.ShardIds = append(resp.ShardIds, uint64(id))
-	}
-	return resp, nil
-}
-
-// ReleaseShards implements ViewPeerService.
-func (s *Service) ReleaseShards(ctx context.Context, req *pb.ReleaseShardsRequest) (*pb.ReleaseShardsResponse, error) {
-	if req.Reserved {
-		return s.releaseReserved(req.ViewId)
-	}
-	err := s.cfg.Store.Confirm(ctx, positionsOf(req.Shards))
-	took := s.endHold(ctx, req.ViewId)
-	if err != nil {
-		return nil, err
-	}
-	return &pb.ReleaseShardsResponse{HeldUs: uint64(took.Microseconds())}, nil
 }
 
 // PublishPlan implements ViewPeerService.

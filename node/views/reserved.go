@@ -59,13 +59,14 @@ func (s *Service) reservation(id string, extra time.Duration) (*hold, error) {
 	if s.table.hasEnded(id) { // DropCopy has overtaken this call
 		h.end()
 	}
-	if h.shards == nil || h.ctx.Err() != nil {
+	if h.ctx.Err() != nil {
 		return nil, status.Error(codes.Unavailable, "the reservation of the shards has ended")
 	}
 	return h, nil
 }
 
-func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
+// SurveyShards implements ViewPeerService.
+func (s *Service) SurveyShards(_ context.Context, req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse, error) {
 	h, err := s.reservation(req.ViewId, time.Duration(req.ExtraMs)*time.Millisecond)
 	if err != nil {
 		return nil, err
@@ -81,7 +82,8 @@ func (s *Service) reserve(req *pb.SurveyShardsRequest) (*pb.SurveyShardsResponse
 	}, nil
 }
 
-func (s *Service) holdReserved(req *pb.HoldShardsRequest) (*pb.HoldShardsResponse, error) {
+// HoldShards implements ViewPeerService.
+func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.HoldShardsResponse, error) {
 	if err := s.enter(); err != nil {
 		return nil, err
 	}
@@ -173,8 +175,9 @@ func (s *Service) Overlay(id string, sh *pb.ViewShard) (writes []feed.Event, _ e
 	return writes, nil
 }
 
-func (s *Service) releaseReserved(id string) (*pb.ReleaseShardsResponse, error) {
-	h, err := s.reservation(id, 0)
+// ReleaseShards implements ViewPeerService.
+func (s *Service) ReleaseShards(_ context.Context, req *pb.ReleaseShardsRequest) (*pb.ReleaseShardsResponse, error) {
+	h, err := s.reservation(req.ViewId, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -187,7 +190,12 @@ func (s *Service) releaseReserved(id string) (*pb.ReleaseShardsResponse, error) 
 	return &pb.ReleaseShardsResponse{HeldUs: uint64(h.shards.Paused().Microseconds())}, nil
 }
 
-func (s *Service) pinFollowers(req *pb.PinShardsRequest) ([]base.ShardID, error) {
+// PinShards implements ViewPeerService.
+func (s *Service) PinShards(_ context.Context, req *pb.PinShardsRequest) (*pb.PinShardsResponse, error) {
+	if err := s.enter(); err != nil {
+		return nil, err
+	}
+	defer s.running.Done()
 	h, err := s.reservation(req.ViewId, 0)
 	if err != nil {
 		return nil, err
@@ -200,5 +208,9 @@ func (s *Service) pinFollowers(req *pb.PinShardsRequest) ([]base.ShardID, error)
 		_ = data.Close() // the refusal is the error to report
 		return nil, err
 	}
-	return pinned, nil
+	resp := &pb.PinShardsResponse{}
+	for _, id := range pinned {
+		resp.ShardIds = append(resp.ShardIds, uint64(id))
+	}
+	return resp, nil
 }

@@ -239,7 +239,7 @@ func (s *Service) ListViews(ctx context.Context, _ *pb.ListViewsRequest) (*pb.Li
 	views, silent := make(map[string]*pb.ViewInfo), s.allNodes()
 	callAll(s, bind(s, s.ListCopies, peerClient.ListCopies), toEach(silent, &pb.ListCopiesRequest{})).Within(ctx, callTimeout,
 		func(r longjob.Reply[pb.ListCopiesResponse]) {
-			if r.Err == nil || status.Code(r.Err) == codes.Unimplemented { // a node of the first release has none
+			if r.Err == nil {
 				silent = slices.DeleteFunc(silent, func(n base.StoreID) bool { return n == r.Node })
 			}
 			for _, v := range r.Resp.GetViews() {

@@ -12,7 +12,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/testutil"
@@ -118,10 +117,7 @@ func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
 }
 
 func TestAViewThatCannotBeHadIsRefusedWithTheRemedy(t *testing.T) {
-	s := &Service{cfg: Config{Gate: clusterversion.NewGate(clusterversion.V1)}}
-	_, err := s.OpenView(t.Context(), &pb.OpenViewRequest{})
-	says(t, err, "shardctl upgrade status")
-	s.cfg.Gate.Raise(clusterversion.V2)
+	s := &Service{}
 	for want, req := range map[string]*pb.OpenViewRequest{
 		"must be 1s to 10m": {TtlMs: 5},
 		"less than the end": {Ranges: []*pb.ViewRange{{Start: []byte("b"), End: []byte("a")}}},

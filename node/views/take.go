@@ -14,7 +14,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
@@ -108,10 +107,6 @@ type order struct {
 }
 
 func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
-	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return nil, status.Errorf(codes.FailedPrecondition, "read snapshots need cluster version 2, but the cluster is at %s: "+
-			"upgrade all nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
-	}
 	o := &order{s: s, caller: c, ttl: cmp.Or(time.Duration(req.TtlMs)*time.Millisecond, defaultTTL)}
 	o.share = c.Principal
 	if req.Narrow { // only transactions set this, and they must leave views for backups even without access control
@@ -164,12 +159,11 @@ func (o *order) likelyNodes(ctx context.Context) (nodes []base.StoreID) {
 // try is one attempt at a view, under an id of its own.
 type try struct {
 	*order
-	id       string
-	reserves bool           // the cluster version allows reservations
-	nodes    []base.StoreID // to survey first
-	asked    []base.StoreID // may have a reservation, a hold or a copy
-	brief    bool
-	moment   time.Time // at which all shards were held
+	id     string
+	nodes  []base.StoreID // to survey first
+	asked  []base.StoreID // may have a reservation, a hold or a copy
+	brief  bool
+	moment time.Time // at which all shards were held
 
 	// What the leaders have reported.
 	census
@@ -213,7 +207,7 @@ func (c *copyCount) add(node base.StoreID, asked askedCopy) {
 func newViewID() string { return fmt.Sprintf("%016x", rand.Uint64()) }
 
 func (o *order) newTry(nodes []base.StoreID) *try {
-	return &try{order: o, id: newViewID(), nodes: nodes, reserves: o.s.cfg.Gate.Allows(clusterversion.V5)}
+	return &try{order: o, id: newViewID(), nodes: nodes}
 }
 
 type phase struct {
@@ -222,9 +216,6 @@ type phase struct {
 }
 
 func (t *try) viewPhases() []phase {
-	if !t.reserves {
-		return t.version4Phases()
-	}
 	return append(t.cutPhases(), phase{"pin", t.pin}, phase{"publish", t.publish})
 }
 
@@ -273,7 +264,7 @@ func (t *try) callPin() {
 		for _, rep := range h.desc.Replicas {
 			asked := askedCopy{read: int32(i), replica: int32(len(c.has))}
 			c.has = append(c.has, false)
-			if !t.reserves || rep.Store != h.leader {
+			if rep.Store != h.leader {
 				asked.Position = shard.Position{Shard: h.desc.Shard, Index: h.Index, Wait: slices.Contains(h.CaughtUp, uint64(rep.Store))}
 				t.pinning[rep.Store] = append(t.pinning[rep.Store], asked)
 			} else if t.copied[h.leader] {
@@ -281,17 +272,15 @@ func (t *try) callPin() {
 			}
 		}
 	}
-	nodes := slices.Collect(maps.Keys(t.pinning))
-	if t.reserves { // a leader has gone on, but the call makes it tell its followers what is committed
-		nodes = append(nodes, t.leaders...)
-	}
+	// A leader has gone on, but the call makes it tell its followers what is committed.
+	nodes := append(slices.Collect(maps.Keys(t.pinning)), t.leaders...)
 	reqs := make(map[base.StoreID]*pb.PinShardsRequest)
 	for _, node := range distinct(nodes) {
 		shards := make([]*pb.ShardPosition, len(t.pinning[node]))
 		for i, asked := range t.pinning[node] {
 			shards[i] = &pb.ShardPosition{ShardId: uint64(asked.Shard), Index: asked.Index, Wait: asked.Wait}
 		}
-		reqs[node] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.share, Shards: shards, Reserved: t.reserves, LeadersCopied: t.copied[node]}
+		reqs[node] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.share, Shards: shards, Reserved: true, LeadersCopied: t.copied[node]}
 	}
 	t.asked = distinct(slices.AppendSeq(slices.Clone(t.asked), maps.Keys(reqs)))
 	t.pins = callAll(s, bind(s, s.PinShards, peerClient.PinShards), reqs)
@@ -362,7 +351,7 @@ func (t *try) publish(ctx context.Context) (err error) {
 	}
 	whole := &plan{ViewPlan: p, spans: t.spans, nodes: slices.Sorted(maps.Keys(t.copies.holders))}
 	reqs := toEach(whole.nodes, &pb.PublishPlanRequest{Plan: p})
-	if len(whole.nodes) > maxUndivided && s.cfg.Gate.Allows(clusterversion.V6) {
+	if len(whole.nodes) > maxUndivided {
 		reqs, err = divide(whole.header(), shards, t.copies.holders)
 		if err != nil {
 			return err

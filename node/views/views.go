@@ -11,7 +11,6 @@
 //	batches.go  decides which unfinished cross-shard batches belong to the view
 //	peer.go     the RPCs between nodes
 //	reserved.go each node's side of the phases
-//	version4.go the phases below cluster version 5
 //	table.go    a node's plans and copies, with their lifetimes and limits
 //	serve.go    the readers' RPCs, which any node forwards to a node with a copy
 //	read.go     gets and scans in a copy
@@ -36,7 +35,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/scanqueue"
@@ -51,7 +49,6 @@ type Config struct {
 	Store  *shard.Store
 	Engine *engine.Engine
 	Router *router.Router
-	Gate   *clusterversion.Gate
 	Seal   SealFunc
 	Scans  *scanqueue.Queue
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.

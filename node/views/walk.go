@@ -9,11 +9,9 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement/recovery"
@@ -56,7 +54,7 @@ func (s *Service) stateIn(c *viewCopy, sh *pb.ViewShard) (string, error) {
 }
 
 // Describe returns the State and the size of each shard of a plan, in the plan's order. An element is nil if no node with a copy
-// of that shard has responded. Nodes below cluster version 5 describe nothing.
+// of that shard has responded.
 func (s *Service) Describe(ctx context.Context, p *pb.ViewPlan) []*pb.CopiedShard {
 	out := make([]*pb.CopiedShard, len(p.Shards))
 	// Each round asks the next node of each shard that is left. All shards put the nodes in the same order, so that a node tends to
@@ -170,7 +168,7 @@ func (c *viewCopy) state(sh *pb.ViewShard) (string, error) {
 }
 
 // Walk passes to visit the rows of a range of user keys. A row has a routing key, and is valid during the call. This node must have
-// a copy of the view. It fetches the shards that its copy lacks from other nodes, which needs cluster version 5. Walk fails with
+// a copy of the view. It fetches the shards that its copy lacks from other nodes. Walk fails with
 // NotFound or Aborted once the copy is gone, so a slow reader keeps no files past an eviction.
 func (s *Service) Walk(ctx context.Context, id string, start, end []byte, visit func(wire.Row) error) error {
 	if err := s.enter(); err != nil {
@@ -221,9 +219,6 @@ func (c *viewCopy) nextStretch(span wire.Span) (*pb.ViewShard, wire.Span) {
 
 // walkElsewhere reads the first shard of a span from the copies of other nodes, and returns where it has stopped.
 func (s *Service) walkElsewhere(ctx context.Context, p *plan, span wire.Span, visit func(wire.Row) error) (end []byte, _ error) {
-	if !s.cfg.Gate.Allows(clusterversion.V5) {
-		return nil, status.Error(codeNoCopy, notCopied)
-	}
 	sh, err := s.locate(ctx, p, span, false)
 	if err != nil {
 		return nil, err

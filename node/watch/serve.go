@@ -15,7 +15,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
@@ -42,10 +41,6 @@ type Caller struct {
 
 // Watch serves a call of WatchService.Watch.
 func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.WatchResponse], caller Caller) error {
-	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return status.Errorf(codes.FailedPrecondition, "watches need cluster version 2, and the cluster is at %s: upgrade all nodes, "+
-			"and see `shardctl upgrade status`", s.cfg.Gate.Active())
-	}
 	span, cursor, err := s.startOf(req)
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
@@ -192,7 +187,7 @@ func (s *Service) ListWatches(ctx context.Context, req *pb.ListWatchesRequest) *
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for _, node := range s.cfg.Peers() {
-		if req.Local || node == s.cfg.Node || !s.cfg.Gate.Allows(clusterversion.V2) {
+		if req.Local || node == s.cfg.Node {
 			continue
 		}
 		wg.Go(func() {

@@ -31,7 +31,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/quota"
@@ -46,7 +45,6 @@ type Config struct {
 	Node    base.StoreID
 	Store   *shard.Store
 	Router  *router.Router
-	Gate    *clusterversion.Gate
 	Clock   clock.Clock
 	Scans   *scanqueue.Queue
 	// CreatedMS returns the time of the cluster's init from its record, in Unix milliseconds.

@@ -98,7 +98,7 @@ func (f *Fixture) start() {
 	batches := txn.New(txn.Config{Node: 1, Store: store, Router: f.Router, Clock: now, Logger: log})
 	f.run(batches.Run)
 	snapshots := views.New(views.Config{
-		Node: 1, Store: store, Engine: eng, Router: f.Router, Gate: gate, Seal: batches.Seal, Scans: scans,
+		Node: 1, Store: store, Engine: eng, Router: f.Router, Seal: batches.Seal, Scans: scans,
 		Peers: func() []base.StoreID { return nil }, MaxViews: 16, Clock: now, Logger: log,
 	})
 	f.run(snapshots.Run)

@@ -246,7 +246,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		return inactive
 	case keyspace != "" && !req.DryRun && !req.Follow && len(p.Keyspaces) == 0:
 		return cli.Fail(cli.ExitFailed, "Run `shardctl keyspace delete NAME`, and restore a backup that covers the whole keyspace.",
-			"keyspace %s was not activated: the backup covers only a part of it, or the node runs an older release", keyspace)
+			"keyspace %s was not activated: the backup covers only a part of it", keyspace)
 	}
 	return err
 }
