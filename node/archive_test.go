@@ -660,7 +660,9 @@ func TestLostWritesEndTheTimelineAndStopTheStandby(t *testing.T) {
 			source.awaitPoint()
 			source.wantRestored("latest", "r/", source.scan("k"))
 			standby.awaitStatus("the standby stops", func(s *pb.BackupCatalog) bool { return strings.Contains(s.Standby.Error, "new timeline") })
-			if notes := testutil.Result(standby.admin.Promote(testContext(t), false))(t).Notes; !strings.Contains(fmt.Sprint(notes), "new timeline") {
+			_, err := standby.admin.Promote(testContext(t), false)
+			wantErrorWith(t, "a promotion without the writes of the new timeline", err, "--force promotes it")
+			if notes := testutil.Result(standby.admin.Promote(testContext(t), true))(t).Notes; !strings.Contains(fmt.Sprint(notes), "new timeline") {
 				t.Errorf("the notes of the promotion: %q", notes)
 			}
 			wantRows(t, "the standby", standby.scan("k"), want)

@@ -119,8 +119,8 @@ func (c *Client) SetBackupSchedule(ctx context.Context, s *sharddv1.BackupSchedu
 }
 
 // Promote ends the cluster's standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces.
-// It may be repeated. It fails with ErrConflict if the cluster is no standby, or cannot read its archive. With force it does not
-// read the archive, and the result is a state of the source only if its Cut is its Goal and not 0.
+// It may be repeated. It fails with ErrConflict if the cluster is no standby, or cannot reach the newest restore point. With
+// force it does not read the archive, and the result is a state of the source only if its Cut is its Goal and not 0.
 func (c *Client) Promote(ctx context.Context, force bool) (*sharddv1.ReplayState, error) {
 	resp, err := call(ctx, c, "promote", storage, func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.PromoteResponse, error) {
 		return sharddv1.NewRestoreServiceClient(cc).Promote(ctx, &sharddv1.PromoteRequest{Force: force})

@@ -136,6 +136,7 @@ type follower struct {
 
 	tail    *backup.Tail
 	stopped string   // why no round follows, according to the last review
+	outrun  bool     // the source has gone on in a later timeline, so the archive has writes that the standby cannot get
 	rivals  []string // notes about newer timelines of other clusters
 	pointAt time.Duration
 
@@ -171,6 +172,9 @@ func (f *follower) run(ctx context.Context) error {
 		failure := f.catchUp(ctx, asked)
 		if errors.Is(failure, errNotOwner) {
 			return failure
+		}
+		if asked && failure == nil && f.outrun {
+			failure = errors.New(f.stopped)
 		}
 		if err := f.record(ctx, asked, failure); err != nil || f.unsure {
 			return errors.Join(failure, err)
@@ -354,7 +358,7 @@ func (f *follower) review(histories []*backup.History) error {
 	if own.Err != nil {
 		return own.Err
 	}
-	f.stopped, f.rivals = "", nil
+	f.stopped, f.outrun, f.rivals = "", false, nil
 	if own.Ended != "" {
 		f.stopped = fmt.Sprintf("timeline %s has ended (%s), so this standby gets no more changes: build a new standby", timeline, own.Ended)
 	}
@@ -362,6 +366,7 @@ func (f *follower) review(histories []*backup.History) error {
 		if p, follows := h.Follows(own); follows {
 			f.stopped = fmt.Sprintf("the source has begun the new timeline %s (%s), and this standby stays at the end of the old one: "+
 				"build a new standby", h.Timeline, p.Reason)
+			f.outrun = f.outrun || h.Newest != nil && h.Newest.Point().Time.After(own.Newest.Point().Time)
 			if p.Forked { // H6
 				f.stopped += ". This one may have writes that the source has lost"
 			}

@@ -140,9 +140,11 @@ command.
 
 Stop the source cluster or its clients first. The standby never gets the writes that the source takes afterwards.
 
-If the archive cannot be read, the command fails and says which data the standby has. --force then promotes it with that
-data. It also gives up a standby whose restore has not finished. Transactions are torn if the standby is between two
-restore points at that moment, and the command says so.`,
+If the archive cannot be read, or has newer rows in a timeline that the standby cannot follow, the command fails and says
+which data the standby has. --force then promotes it with that data.
+
+--force also gives up a standby whose restore has not finished. Transactions are torn if the standby is between
+two restore points at that moment, and the command says so.`,
 		Example: "  shardctl backup promote --endpoints standby1:7400",
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
