@@ -44,16 +44,16 @@ const (
 
 var errEnded = finalError{status.Error(codes.FailedPrecondition, "another command has finished or abandoned this restore: see `shardctl backup status`")}
 
-// name identifies a restore by its backup, its restore point and its prefixes. The keys of its records are made from it.
-type name [16]byte
+// restoreName identifies a restore by its backup, its restore point and its prefixes. The keys of its records are made from it.
+type restoreName [16]byte
 
-func (n name) id() string { return hex.EncodeToString(n[:4]) }
+func (n restoreName) id() string { return hex.EncodeToString(n[:4]) }
 
 // closedKey returns the key of the record of the closed target.
-func (n name) closedKey() []byte { return append([]byte{base.SpaceSystem, closedTag}, n[:]...) }
+func (n restoreName) closedKey() []byte { return append([]byte{base.SpaceSystem, closedTag}, n[:]...) }
 
 // records returns the prefix of the records of the ingestions.
-func (n name) records() []byte { return append([]byte{base.SpaceSystem, recordTag}, n[:]...) }
+func (n restoreName) records() []byte { return append([]byte{base.SpaceSystem, recordTag}, n[:]...) }
 
 // closable returns those keys of a target that a restore closes.
 func closable(target wire.Spans) wire.Spans { return target.Without(wire.Spans{wire.KeyspaceRoot()}) }
@@ -224,12 +224,15 @@ func (j *job) noteFilling(state *pb.ReplayState) {
 	j.noteProgress(state, "restored %d of %d rows", p.Rows, p.TotalRows)
 }
 
+// hasHeartbeat reports whether a record is driven by a call of Restore, and not by the meta shard's leader.
+func hasHeartbeat(state *pb.ReplayState) bool { return state.Phase <= seeding }
+
 // heartbeat changes the record regularly, as long as the replayer owns it.
 func (r *replayer) heartbeat(ctx context.Context, note func(*pb.ReplayState)) (stop func()) {
 	owner := r.state.Owner
 	return longjob.Every(ctx, heartbeatInterval, func(ctx context.Context) {
 		_, _ = r.changeState(ctx, r.key, func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) { // the next one may succeed
-			if state.GetOwner() == owner && state.Phase <= seeding {
+			if state.GetOwner() == owner && hasHeartbeat(state) {
 				note(state)
 			}
 			return state, nil

@@ -50,7 +50,7 @@ const (
 func (s *Service) Follow(ctx context.Context, leads func() bool) {
 	var heartbeat uint64
 	var heardAt time.Duration
-	var restores map[name]heard
+	var restores map[restoreName]heard
 	defer longjob.Every(ctx, heartbeatInterval, func(ctx context.Context) { restores = s.reportSilentRestores(ctx, leads, restores) })()
 	for ctxutil.Sleep(ctx, clock.UntilAligned(followInterval)) {
 		state := s.localStandby(leads)

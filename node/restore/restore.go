@@ -49,7 +49,7 @@ type job struct {
 	req      *pb.RestoreRequest
 	log      *slog.Logger
 	rules    SplitRules
-	name     name
+	name     restoreName
 	records  []byte // the prefix of their keys
 	floor    uint64 // the versions that the source had given out
 	workers  int
@@ -180,7 +180,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		what = append(what, p.At...)
 	}
 	hash := sha256.Sum256(what)
-	j.name = name(hash[:len(j.name)])
+	j.name = restoreName(hash[:len(j.name)])
 	j.records = j.name.records()
 	if j.isUnauthenticated() {
 		p.Notes = append(p.Notes, "the backup is not encrypted, so nothing proves that your cluster has written it")

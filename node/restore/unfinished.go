@@ -30,7 +30,7 @@ import (
 
 // unfinished is the record of a closed target.
 type unfinished struct {
-	name name
+	name restoreName
 	*pb.ReplayState
 }
 
@@ -129,12 +129,12 @@ type heard struct {
 }
 
 // reportSilentRestores marks the restores as stopped whose coordinators have died. It takes and returns what it has heard of each.
-func (s *Service) reportSilentRestores(ctx context.Context, leads func() bool, before map[name]heard) map[name]heard {
+func (s *Service) reportSilentRestores(ctx context.Context, leads func() bool, before map[restoreName]heard) map[restoreName]heard {
 	all, err := s.localUnfinished(leads)
 	if err != nil || len(all) == 0 { // CheckUnfinished reports the error
 		return nil
 	}
-	after, now := make(map[name]heard), s.cfg.Clock.Boot()
+	after, now := make(map[restoreName]heard), s.cfg.Clock.Boot()
 	for _, u := range all {
 		last, known := before[u.name]
 		if !known || last.heartbeat != u.Heartbeat {
@@ -151,7 +151,7 @@ func (s *Service) reportSilentRestores(ctx context.Context, leads func() bool, b
 // reportSilence stores an error in a record, unless that has had another heartbeat.
 func (s *Service) reportSilence(ctx context.Context, key []byte, heartbeat uint64, text string) {
 	_, _ = s.changeState(ctx, key, func(state *pb.ReplayState, _ uint64) (*pb.ReplayState, error) { // Follow tries again
-		if state != nil && state.Phase <= seeding && state.Heartbeat == heartbeat {
+		if state != nil && hasHeartbeat(state) && state.Heartbeat == heartbeat {
 			state.Error = text
 		}
 		return state, nil
@@ -177,17 +177,17 @@ func (s *Service) AbandonRestore(ctx context.Context, req *pb.AbandonRestoreRequ
 
 var errNoRestore = finalError{status.Error(codes.NotFound, "there is no such unfinished restore: see `shardctl backup status`")}
 
-func (s *Service) chooseUnfinished(ctx context.Context, id string) (name, error) {
+func (s *Service) chooseUnfinished(ctx context.Context, id string) (restoreName, error) {
 	if id == "" {
-		return name{}, s.recordLostRestore(ctx)
+		return restoreName{}, s.recordLostRestore(ctx)
 	}
 	all, err := readUnfinished(ctx, s.cfg.Meta)
 	if err != nil {
-		return name{}, err
+		return restoreName{}, err
 	}
 	i := slices.IndexFunc(all, func(u unfinished) bool { return u.RestoreId == id })
 	if i < 0 {
-		return name{}, errNoRestore
+		return restoreName{}, errNoRestore
 	}
 	return all[i].name, nil
 }
@@ -202,7 +202,7 @@ func (s *Service) recordLostRestore(ctx context.Context) error {
 	if recovered == 0 || !s.cfg.Gate.Allows(clusterversion.V8) {
 		return errNoRestore
 	}
-	r := &replayer{Service: s, key: name{}.closedKey(), retry: retryBriefly}
+	r := &replayer{Service: s, key: restoreName{}.closedKey(), retry: retryBriefly}
 	return r.claim(ctx, func(*pb.ReplayState) (*pb.ReplayState, error) {
 		all, err := readUnfinished(ctx, s.cfg.Meta)
 		if err != nil {
@@ -217,17 +217,17 @@ func (s *Service) recordLostRestore(ctx context.Context) error {
 			closed = nil
 		}
 		for _, u := range all {
-			if u.name != (name{}) {
+			if u.name != (restoreName{}) {
 				closed = append(closed, spansOf(u.Bounds)...)
 			}
 		}
 		lost := wire.Spans{wire.UserSpan(nil, nil)}.Without(wire.Union(closed))
-		return &pb.ReplayState{RestoreId: name{}.id(), Bounds: boundsOf(lost), Stage: stageComplete}, nil
+		return &pb.ReplayState{RestoreId: restoreName{}.id(), Bounds: boundsOf(lost), Stage: stageComplete}, nil
 	})
 }
 
 // giveUp abandons a restore, and returns its last record.
-func (s *Service) giveUp(ctx context.Context, n name) (*pb.ReplayState, error) {
+func (s *Service) giveUp(ctx context.Context, n restoreName) (*pb.ReplayState, error) {
 	r := &replayer{Service: s, key: n.closedKey(), retry: retryBriefly}
 	if err := r.claim(ctx, func(old *pb.ReplayState) (*pb.ReplayState, error) {
 		if old == nil {
@@ -246,19 +246,16 @@ func (s *Service) giveUp(ctx context.Context, n name) (*pb.ReplayState, error) {
 			return nil, err
 		}
 	}
-	if err := r.retry(ctx, func() error { return s.deleteRecords(ctx, n.records()) }); err != nil {
-		return nil, err
-	}
-	if r.state.Stage == stageDiscarding {
-		if err := r.save(ctx, func(state *pb.ReplayState, _ uint64) { state.Stage = stageEmpty }); err != nil {
+	if r.state.Stage == stageComplete {
+		if err := r.retry(ctx, func() error { return s.deleteRecords(ctx, n.records()) }); err != nil {
 			return nil, err
 		}
 	}
 	return r.state, r.openAndForget(ctx)
 }
 
-// discard deletes the rows in a closed target.
-func (r *replayer) discard(ctx context.Context, n name) error {
+// discard deletes the rows in a closed target, and leads to the stage empty.
+func (r *replayer) discard(ctx context.Context, n restoreName) error {
 	var floor uint64
 	if err := r.retry(ctx, func() error {
 		ingestions, err := r.readIngestions(ctx, n.records())
@@ -281,6 +278,9 @@ func (r *replayer) discard(ctx context.Context, n name) error {
 			return err
 		}
 	}
+	if err := r.retry(ctx, func() error { return r.forgetIngestions(ctx, n.records()) }); err != nil {
+		return err
+	}
 	// A deletion that is still in flight must not meet the rows that clients write once the target is open.
-	return r.save(ctx, func(state *pb.ReplayState, epoch uint64) { state.Epoch = epoch + 1 })
+	return r.save(ctx, func(state *pb.ReplayState, epoch uint64) { state.Stage, state.Epoch = stageEmpty, epoch+1 })
 }
