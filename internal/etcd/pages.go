@@ -39,7 +39,8 @@ func u16(b []byte) uint64 { return uint64(binary.NativeEndian.Uint16(b)) }
 func u32(b []byte) uint64 { return uint64(binary.NativeEndian.Uint32(b)) }
 func u64(b []byte) uint64 { return binary.NativeEndian.Uint64(b) }
 
-// pages checks the structure of a bbolt file. It holds one page of each level in memory, and a bit for every other.
+// pages checks the structure of a bbolt file. It holds one page of each level in memory, and a bit for every other. On its way,
+// it collects the records of users and roles, so that they can be read from a file that bbolt cannot map.
 type pages struct {
 	s           *Snapshot
 	file        io.ReaderAt
@@ -49,6 +50,7 @@ type pages struct {
 
 // tree is the state of the walk through one bucket.
 type tree struct {
+	name      string // empty for the root, which lists the buckets
 	last      []byte // key
 	leafDepth int    // 0: no leaf was met yet
 }
@@ -180,11 +182,17 @@ func (p *pages) check(ctx context.Context, t *tree, n uint64, page, first []byte
 		if i == 0 && first != nil && !bytes.Equal(key, first) || bytes.Compare(key, t.last) <= 0 {
 			return p.s.damaged("key %d of page %d is out of order", i, n)
 		}
+		if kind == leafPage {
+			t.last = key
+		}
 		var err error
-		if kind == branchPage {
+		switch {
+		case kind == branchPage:
 			err = p.walk(ctx, t, e.child, key, depth+1)
-		} else if t.last = key; e.flags == 1 {
-			err = p.bucket(ctx, n, page[e.value:e.end], depth+1)
+		case e.flags == 1:
+			err = p.bucket(ctx, &tree{name: string(key)}, n, page[e.value:e.end], depth+1)
+		default:
+			p.s.auth.collect(t.name, key, page[e.value:e.end])
 		}
 		if err != nil {
 			return err
@@ -194,14 +202,14 @@ func (p *pages) check(ctx context.Context, t *tree, n uint64, page, first []byte
 }
 
 // bucket checks a bucket that page n names.
-func (p *pages) bucket(ctx context.Context, n uint64, value []byte, depth int) error {
+func (p *pages) bucket(ctx context.Context, t *tree, n uint64, value []byte, depth int) error {
 	switch {
 	case len(value) == bucketSize:
-		return p.walk(ctx, new(tree), u64(value), nil, depth)
+		return p.walk(ctx, t, u64(value), nil, depth)
 	case len(value) < bucketSize+pageHeaderSize || u64(value) != 0 || u16(value[bucketSize+8:]) != leafPage:
 		return p.s.damaged("a bucket in page %d has no valid root", n)
 	}
-	return p.check(ctx, new(tree), n, value[bucketSize:], nil, depth)
+	return p.check(ctx, t, n, value[bucketSize:], nil, depth)
 }
 
 // checkUnused fails if a page outside the tree has a record above a revision. bbolt leaves older copies of its pages behind. A

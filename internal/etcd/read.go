@@ -250,6 +250,8 @@ type Source interface {
 	Scan(ctx context.Context, after []byte, each func(Row) error) error
 	// Leases returns all leases by their ids, whatever keys they have. A running cluster returns those that exist now.
 	Leases(ctx context.Context) (map[int64]Lease, error)
+	// AuthEnabled reports whether etcd serves only callers who are one of its users.
+	AuthEnabled(ctx context.Context) (bool, error)
 	// Users returns all users and roles, or nil if there are none. A running cluster returns those that exist now, or ErrNotRoot.
 	Users(ctx context.Context) (*sharddv1.KeyspaceUsers, error)
 }

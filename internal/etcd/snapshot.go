@@ -49,6 +49,7 @@ type Snapshot struct {
 	tx       *bbolt.Tx
 	keys     *bbolt.Bucket
 	leases   *bbolt.Bucket
+	auth     authRecords
 	revision int64
 	// compacted is the revision above which no record was dropped.
 	compacted int64
@@ -201,7 +202,7 @@ func (s *Snapshot) checkHead(file *os.File, size int64) error {
 		"`shardctl import FILE` reads JSON lines and CSV.", "is not an etcd snapshot: it begins with %q", head[:min(size, 12)])
 }
 
-func (s *Snapshot) checkHash(ctx context.Context, file *os.File, size int64) error {
+func (s *Snapshot) checkHash(ctx context.Context, file io.Reader, size int64) error {
 	const step = 64 << 20 // between looks at ctx
 	sum := sha256.New()
 	for ; size > 0; size -= step {

@@ -2,11 +2,11 @@ package etcd
 
 import (
 	"context"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"time"
 	"unicode/utf8"
@@ -23,31 +23,56 @@ import (
 // ErrNotRoot means that a running etcd does not show its users to the caller.
 var ErrNotRoot = errors.New("etcd shows them only to a user with the role root")
 
+// authRecords is what the buckets of a database say about authentication.
+type authRecords struct {
+	enabled      bool
+	revision     uint64
+	users, roles []namedRecord // in the order of their names
+}
+
+type namedRecord struct{ name, message []byte }
+
+// collect keeps a record of any bucket if it is about authentication.
+func (a *authRecords) collect(bucket string, key, value []byte) {
+	switch {
+	case bucket == "authUsers":
+		a.users = append(a.users, namedRecord{key, value})
+	case bucket == "authRoles":
+		a.roles = append(a.roles, namedRecord{key, value})
+	case bucket == "auth" && string(key) == "authEnabled":
+		a.enabled = slices.Equal(value, []byte{1})
+	case bucket == "auth" && string(key) == "authRevision" && len(value) == 8:
+		a.revision = binary.BigEndian.Uint64(value)
+	}
+}
+
+// AuthEnabled implements Source.
+func (s *Snapshot) AuthEnabled(context.Context) (bool, error) { return s.auth.enabled, nil }
+
 // Users implements Source.
 func (s *Snapshot) Users(context.Context) (*sharddv1.KeyspaceUsers, error) {
-	all := &sharddv1.KeyspaceUsers{}
-	err := s.guard(func() error {
-		if state := s.tx.Bucket([]byte("auth")); state != nil {
-			all.Enabled = slices.Equal(state.Get([]byte("authEnabled")), []byte{1})
-			if revision := state.Get([]byte("authRevision")); len(revision) == 8 {
-				all.Revision = binary.BigEndian.Uint64(revision)
-			}
-		}
+	if len(s.auth.users)+len(s.auth.roles) == 0 && !s.auth.enabled {
+		return nil, nil
+	}
+	all := &sharddv1.KeyspaceUsers{Enabled: s.auth.enabled, Revision: s.auth.revision}
+	for _, record := range s.auth.users {
 		var user pb.User
-		err := s.eachNamed("authUsers", &user, func() {
-			all.Users = append(all.Users, &sharddv1.KeyspaceUser{
-				Name: string(user.Name), PasswordHash: user.Password, NoPassword: user.Options.GetNoPassword(),
-				Roles: slices.Sorted(slices.Values(user.Roles)),
-			})
-		})
+		err := s.decodeNamed("authUsers", record, &user)
 		if err != nil {
-			return err
+			return nil, err
 		}
+		all.Users = append(all.Users, &sharddv1.KeyspaceUser{
+			Name: string(user.Name), PasswordHash: user.Password, NoPassword: user.Options.GetNoPassword(),
+			Roles: slices.Sorted(slices.Values(user.Roles)),
+		})
+	}
+	for _, record := range s.auth.roles {
 		var role pb.Role
-		return s.eachNamed("authRoles", &role, func() { all.Roles = append(all.Roles, roleOf(&role)) })
-	})
-	if err != nil || len(all.Users)+len(all.Roles) == 0 && !all.Enabled {
-		return nil, err
+		err := s.decodeNamed("authRoles", record, &role)
+		if err != nil {
+			return nil, err
+		}
+		all.Roles = append(all.Roles, roleOf(&role))
 	}
 	return all, nil
 }
@@ -65,23 +90,37 @@ type namedMessage interface {
 	GetName() []byte
 }
 
-// eachNamed decodes each record of a bucket into m, and calls visit. The records are in the order of their names.
-func (s *Snapshot) eachNamed(bucket string, m namedMessage, visit func()) error {
-	b := s.tx.Bucket([]byte(bucket))
-	if b == nil {
-		return nil
+func (s *Snapshot) decodeNamed(bucket string, record namedRecord, m namedMessage) error {
+	err := proto.Unmarshal(record.message, m)
+	if err != nil || !slices.Equal(m.GetName(), record.name) || !utf8.Valid(record.name) {
+		return s.refuse("Pass --skip-users to import only the keys.", "has a record %.100q in %s that cannot be read", record.name, bucket)
 	}
-	return b.ForEach(func(name, record []byte) error {
-		if proto.Unmarshal(record, m) != nil || !slices.Equal(m.GetName(), name) || !utf8.Valid(name) {
-			return s.refuse("Pass --skip-users to import only the keys.", "has a record %.100q in %s that cannot be read", name, bucket)
+	return nil
+}
+
+// AuthEnabled implements Source.
+func (l *live) AuthEnabled(ctx context.Context) (bool, error) {
+	token := l.c.token.Load()
+	if token != nil && *token != "" {
+		return true, nil
+	}
+	var now pb.AuthStatusResponse
+	err := l.c.call(ctx, pb.Auth_AuthStatus_FullMethodName, &pb.AuthStatusRequest{}, &now)
+	switch status.Code(err) {
+	case codes.PermissionDenied: // the caller is the user of its certificate
+		return true, nil
+	case codes.Unimplemented: // etcd 3.4 or kine
+		users, err := l.Users(ctx)
+		if errors.Is(err, ErrNotRoot) {
+			return true, nil
 		}
-		visit()
-		return nil
-	})
+		return users.GetEnabled(), err
+	}
+	return now.Enabled, l.c.explain(err)
 }
 
 // Users implements Source. etcd's API has no passwords, so if there are any users or roles, it reads them from a snapshot in a
-// temporary file.
+// scratchFile.
 func (l *live) Users(ctx context.Context) (*sharddv1.KeyspaceUsers, error) {
 	var users pb.AuthUserListResponse
 	var roles pb.AuthRoleListResponse
@@ -97,21 +136,25 @@ func (l *live) Users(ctx context.Context) (*sharddv1.KeyspaceUsers, error) {
 	case err != nil:
 		return nil, l.c.explain(err)
 	}
-	file, err := os.CreateTemp("", "etcd-snapshot-")
+	file, err := newScratchFile()
 	if err != nil {
 		return nil, cli.Fail(cli.ExitFailed, "Set TMPDIR to a writable directory with room for etcd's database, or pass --skip-users.",
 			"etcd's users can be read only from a snapshot, which needs a temporary file: %v", err)
 	}
-	defer os.Remove(file.Name())
+	defer file.Close()
 	err = l.c.saveSnapshot(ctx, file)
-	if err = errors.Join(l.c.explain(err), file.Close()); err != nil {
-		return nil, fmt.Errorf("read the users from a snapshot: %w", err)
+	if err != nil {
+		return nil, fmt.Errorf("read the users from a snapshot: %w", l.c.explain(err))
 	}
-	snapshot, err := OpenSnapshot(ctx, file.Name(), nil)
+	snapshot := &Snapshot{name: "the snapshot that etcd has sent"}
+	err = snapshot.checkHash(ctx, io.NewSectionReader(file, 0, file.size), file.size-sha256.Size)
 	if err != nil {
 		return nil, err
 	}
-	defer snapshot.Close()
+	_, err = snapshot.checkPages(ctx, file, file.size)
+	if err != nil {
+		return nil, err
+	}
 	return snapshot.Users(ctx)
 }
 
