@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -34,10 +35,10 @@ func newInit(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "init [ADDR ...] [--shards N | --split KEY ... | --splits-file FILE]",
 		Short: "Create a cluster from one or more new nodes",
-		Long: `Create a cluster from nodes that were started but belong to no cluster yet. Without ADDR, the command uses the first
-endpoint. With several addresses, every shard gets a replica on each node. With one address, that node stores the only
-replica of each shard. More nodes can join at any time with "shardd start --join ADDR", and the placement driver then
-adds replicas as the placement rules require.
+		Long: `Create a cluster from nodes that were started but belong to no cluster yet. With several addresses, every shard gets a
+replica on each node. With one address, that node stores the only replica of each shard. You may omit ADDR if there is
+only one endpoint. More nodes can join at any time with "shardd start --join ADDR", and the placement driver then adds
+replicas as the placement rules require.
 
 It is safe to repeat the command: an existing cluster is not changed. If a node does not listen yet, the command waits
 for up to half of --timeout.
@@ -115,21 +116,35 @@ func waysTo(ctx context.Context, o *env.Conn, nodes []string) []string {
 	return nodes
 }
 
-// soleFounder returns the address that the first endpoint advertises. It fails if that node is empty while another endpoint
-// belongs to a cluster, because the endpoints would then lead to two clusters.
+// soleFounder returns the address that the first endpoint advertises. It fails if a new cluster of that node would leave another
+// endpoint out: the rows would have one copy although several nodes are meant, or the endpoints would lead to two clusters.
 func soleFounder(o *env.Conn) (string, error) {
 	all := o.EndpointStatuses()
-	if all[0] == nil {
-		return o.Endpoints[0], nil // Init reports why
+	founder := cmp.Or(all[0].GetAddress(), o.Endpoints[0]) // if it does not respond, Init reports why
+	if all[0].GetClusterId() != "" {
+		return founder, nil
 	}
+	var nodes []string
 	for i, st := range all {
-		if all[0].GetClusterId() == "" && st.GetClusterId() != "" {
+		if st.GetClusterId() != "" && all[0] == nil {
+			return st.GetAddress(), nil // Init finds that the cluster exists
+		}
+		if st.GetClusterId() != "" {
 			return "", cli.Fail(cli.ExitConflict, fmt.Sprintf("Nothing was changed. Start the node with --join %s. If you do want a second "+
 				"cluster, pass the node's address to init.", st.GetAddress()), "the node at %s is empty, but the endpoint %s belongs to cluster %s",
 				o.Endpoints[0], o.Endpoints[i], st.GetClusterId())
 		}
+		address := cmp.Or(st.GetAddress(), o.Endpoints[i])
+		if !slices.Contains(nodes, address) {
+			nodes = append(nodes, address)
+		}
 	}
-	return all[0].GetAddress(), nil
+	if len(nodes) > 1 {
+		return "", cli.Fail(cli.ExitUsage, fmt.Sprintf("Nothing was changed. Run `shardctl init %s`, or `shardctl init %s` if the others "+
+			"join that node with --join.", strings.Join(nodes, " "), founder), "there are %d endpoints, so init needs the addresses of the "+
+			"cluster's first nodes", len(o.Endpoints))
+	}
+	return founder, nil
 }
 
 // awaitListening waits while a node refuses connections, for at most half of the time that ctx leaves. Without it
