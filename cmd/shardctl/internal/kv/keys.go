@@ -1,9 +1,12 @@
 package kv
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -14,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 func newGet(o *env.Conn) *cobra.Command {
@@ -83,8 +87,8 @@ func newDel(o *env.Conn) *cobra.Command {
 		Long: `Delete a key. The command succeeds even if the key does not exist.
 
 With --prefix, the command deletes all keys that begin with KEY. It works shard by shard, so an error may leave some of
-the keys. An empty KEY matches every key, so the command then asks for confirmation unless you pass --yes. On a
-terminal, it also asks before it deletes the prefix of a keyspace.`,
+the keys. The command asks for confirmation if KEY is empty, which matches every key, or if it begins with
+_etcd/NAME/, where a keyspace is stored. In a script, pass --yes for these.`,
 		Example: "  shardctl del greeting\n  shardctl del user/ --prefix",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -98,9 +102,11 @@ terminal, it also asks before it deletes the prefix of a keyspace.`,
 					return err
 				}
 			}
-			if name := base.KeyspaceOfRange(key, base.PrefixEnd(key)); prefix && name != "" && !yes && env.CanAsk(c.InOrStdin()) {
-				if err := env.AskPhrase(c, "This removes all data of the keyspace "+name+", if there is one.", name, "--yes"); err != nil {
-					return err
+			victim := keyspaceDestroyedBy(key, base.PrefixEnd(key))
+			if prefix && victim != "" && !yes {
+				err := env.AskPhrase(c, "This destroys "+victim+", if there is one.", "destroy", "--yes")
+				if err != nil {
+					return fmt.Errorf("the deletion would destroy %s: %w", victim, err)
 				}
 			}
 			return o.WithDB(c, func(ctx context.Context, db *client.DB) error {
@@ -129,6 +135,23 @@ terminal, it also asks before it deletes the prefix of a keyspace.`,
 	c.Flags().BoolVar(&prefix, "prefix", false, "select all keys that begin with KEY")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
 	return c
+}
+
+// keyspaceDestroyedBy describes what the deletion of a range would destroy, or returns "". The nodes spare the keyspaces in a wider
+// range, but a range within one _etcd/NAME/ reaches their rows. An empty end means no bound.
+func keyspaceDestroyedBy(start, end []byte) string {
+	span := wire.Span{Start: base.UserKey(start), End: base.UserKey(end)}
+	if len(end) == 0 || !span.NamesKeyspace() {
+		return ""
+	}
+	if bytes.HasPrefix(start, base.KeyspaceCatalogKey("")) {
+		return "the catalog of keyspaces"
+	}
+	name, _, _ := strings.Cut(string(start[len(base.KeyspaceRoot):]), "/")
+	if base.CheckKeyspaceName(name) != nil {
+		return ""
+	}
+	return "the keyspace " + name
 }
 
 // mayHaveKeys returns false if a scan finds the range empty within the time limit. It returns true on an error, because a user who

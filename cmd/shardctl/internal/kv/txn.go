@@ -43,7 +43,8 @@ earlier steps. If a condition fails, the command writes nothing, names the condi
 ` + stepHelp + `
 
 "shardctl get -o json" shows the version of a key, and version 0 means that the key does not exist. An empty PREFIX,
-START or END leaves the range unbounded, and needs --yes. All steps together may have at most 4 MiB.
+START or END leaves the range unbounded, and needs --yes. So does a range within _etcd/NAME/, where a keyspace is stored.
+All steps together may have at most 4 MiB.
 
 Pass the steps as arguments, one after the other. One VALUE may be -, which reads standard input. Without arguments, the
 command reads one step per line from --file or standard input. In such a line, put double quotes around a key or value
@@ -80,7 +81,7 @@ that contains spaces. A line that begins with # is a comment.`,
 	p.enc.Add(c)
 	c.Flags().StringVarP(&file, "file", "f", "", "read the steps from this file; - is standard input")
 	c.Flags().BoolVar(&dryRun, "dry-run", false, "parse and print the steps without running them")
-	c.Flags().BoolVar(&p.openEnds, "yes", false, "allow range deletes that have no lower or no upper bound")
+	c.Flags().BoolVar(&p.confirmed, "yes", false, "allow range deletes that lack a bound or destroy a keyspace")
 	return c
 }
 
@@ -178,6 +179,17 @@ func (s txnStep) json() map[string]any {
 	return m
 }
 
+// destroys is keyspaceDestroyedBy for a step.
+func (s txnStep) destroys() string {
+	switch s.verb {
+	case "del-prefix":
+		return keyspaceDestroyedBy(s.operands[0], base.PrefixEnd(s.operands[0]))
+	case "del-range":
+		return keyspaceDestroyedBy(s.operands[0], s.operands[1])
+	}
+	return ""
+}
+
 func (s txnStep) addTo(b *client.Batch) {
 	key, last := s.operands[0], s.operands[len(s.operands)-1]
 	switch s.verb {
@@ -218,8 +230,8 @@ func (s txnStep) addTo(b *client.Batch) {
 
 // stepParser reads the steps of one batch.
 type stepParser struct {
-	enc      input.Encoding
-	openEnds bool // the user has confirmed that an empty bound is intended, and not an unset shell variable
+	enc       input.Encoding
+	confirmed bool // the user has said that a dangerous range is intended, and not the result of an unset shell variable
 
 	steps []txnStep
 	bytes int // a lower bound for the size of the batch
@@ -358,6 +370,10 @@ func (p *stepParser) add(line int, words []string, read func(name, word string) 
 	if s.verb == "del-range" && len(s.operands[1]) > 0 && bytes.Compare(s.operands[0], s.operands[1]) >= 0 {
 		return errors.New("the start of the range is not below its end")
 	}
+	victim := s.destroys()
+	if victim != "" && !p.confirmed {
+		return fmt.Errorf("the delete would destroy %s: pass --yes to allow that", victim)
+	}
 	if p.bytes += wire.SubHeaderSize + 1; p.bytes > base.MaxBatchSize {
 		return fmt.Errorf("the steps take more than %s: use several transactions, or load the rows with `shardctl import`", cli.Bytes(base.MaxBatchSize))
 	}
@@ -373,7 +389,7 @@ func (p *stepParser) count(name string, b []byte) error {
 		most = input.MaxValue
 	case len(b) == 0 && name == "key":
 		return errors.New("the key is empty")
-	case len(b) == 0 && !p.openEnds:
+	case len(b) == 0 && !p.confirmed:
 		return fmt.Errorf("the %s is empty, so the delete is unbounded: pass --yes to allow that", name)
 	}
 	if p.bytes += len(b); len(b) > most {
