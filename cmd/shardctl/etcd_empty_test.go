@@ -65,7 +65,7 @@ func TestAnExportToEtcdThatFindsNothingSaysWhy(t *testing.T) {
 }
 
 // This test runs on the real clock, because etcd is a real process.
-func TestAnImportWarnsAboutKeysOfTheV2API(t *testing.T) {
+func TestAnImportLeavesOutKeysOfTheV2APIOnlyOnRequest(t *testing.T) {
 	if help, _ := exec.Command("etcd", "--help").CombinedOutput(); !bytes.Contains(help, []byte("--enable-v2 ")) {
 		t.Skip("NOT TESTED: no etcd with the v2 API is on PATH")
 	}
@@ -83,8 +83,9 @@ func TestAnImportWarnsAboutKeysOfTheV2API(t *testing.T) {
 		t.Fatal(err)
 	}
 	resp.Body.Close()
-	const warning = `^warning: \S+ has keys in its v2 store, which the import does not copy`
-	run(0, warning+".*imported 1 row", "import", "etcd", server.URL)
-	run(0, warning+".*imported 1 row", "import", "etcd", server.URL, "--keyspace=a")
-	run(cli.ExitNotFound, warning, "import", "etcd", server.URL, "/old", "--prefix")
+	for _, target := range [][]string{nil, {"--keyspace=a"}} {
+		command := append([]string{"import", "etcd", server.URL}, target...)
+		run(cli.ExitUsage, "has keys in its v2 store.*--skip-v2", command...)
+		run(0, "imported 1 row", append(command, "--skip-v2")...)
+	}
 }

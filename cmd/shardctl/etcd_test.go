@@ -48,7 +48,7 @@ func TestImportOfAnEtcdSnapshot(t *testing.T) {
 		run(0, "^again\n$", "get", "/app/back")
 		run(cli.ExitNotFound, "", "get", "/app/deleted")
 		run(0, `expires in (1h|5\dm)`, "ttl", "/app/leased")
-		in(0, "imported 5 rows.*with a lease: 1", "/app/", "--prefix", "--leases=skip")
+		in(0, "imported 5 rows.*with a lease: 1", "/app/", "--prefix", "--leases=skip", "--overwrite")
 		in(0, "imported 3 rows", "/app/", "--prefix", "--to-prefix=b/", "--leases=permanent", fmt.Sprintf("--from=file17:%x", "/app/changed"))
 		run(0, "does not expire", "ttl", "b/leased")
 

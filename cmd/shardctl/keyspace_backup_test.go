@@ -80,7 +80,7 @@ func TestARestoreOfTheClusterActivatesItsKeyspaces(t *testing.T) {
 		u.run("put plain row", 0, "")
 		u.run("backup create all", 0, "")
 		rows := filepath.Join(t.TempDir(), "rows.json")
-		if err := os.WriteFile(rows, []byte(u.run("export", 0, "")+u.run("export _etcd/a/ --prefix", 0, "")), 0o600); err != nil {
+		if err := os.WriteFile(rows, []byte(u.run("export --skip-keyspaces", 0, "")+u.run("export _etcd/a/ --prefix", 0, "")), 0o600); err != nil {
 			t.Fatal(err)
 		}
 

@@ -20,7 +20,7 @@ func TestAnImportOfSalvagedRowsBringsKeyspacesBack(t *testing.T) {
 		want, _ := u.client("a").state()
 		u.run("put _etcd/backup/20261227/config mine", 0, "")
 		u.run("put plain row", 0, "")
-		own := u.run("export", 0, "")
+		own := u.run("export --skip-keyspaces", 0, "")
 		if strings.Count(own, "\n") != 2 {
 			t.Fatalf("an export of all keys has the rows\n%s", own)
 		}

@@ -11,7 +11,6 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/testcluster"
@@ -30,6 +29,17 @@ func (c etcdClient) enableUsers() {
 		must(c.auth.UserGrantRole(ctx, &etcdpb.AuthUserGrantRoleRequest{User: name, Role: name}))
 	}
 	must(c.auth.AuthEnable(ctx, &etcdpb.AuthEnableRequest{}))
+}
+
+// addReaderOfAllKeys adds a user who may read every key, but lacks the role root.
+func (c etcdClient) addReaderOfAllKeys(name, password string) {
+	ctx, must := c.t.Context(), func(_ interface{ ProtoMessage() }, err error) { c.must(err) }
+	must(c.auth.RoleAdd(ctx, &etcdpb.AuthRoleAddRequest{Name: name}))
+	must(c.auth.RoleGrantPermission(ctx, &etcdpb.AuthRoleGrantPermissionRequest{
+		Name: name, Perm: &etcdpb.Permission{PermType: etcdpb.Permission_READ, Key: []byte{0}, RangeEnd: []byte{0}},
+	}))
+	must(c.auth.UserAdd(ctx, &etcdpb.AuthUserAddRequest{Name: name, Password: password}))
+	must(c.auth.UserGrantRole(ctx, &etcdpb.AuthUserGrantRoleRequest{User: name, Role: name}))
 }
 
 func (c etcdClient) logIn(name string) context.Context {
@@ -72,12 +82,8 @@ func TestSnapshotsImportsAndBackupsKeepTheUsers(t *testing.T) {
 		u.run("keyspace check b", 0, "")
 		u.client("b").wantUsers()
 
-		u.run("import etcd --skip-users", cli.ExitUsage, "--skip-users needs --keyspace", file)
 		u.run("import etcd --keyspace c --skip-users", 0, "only the access document will protect", file)
-		u.run("import etcd --keyspace d", 0, "users and roles are not imported", file, "blue/", "--prefix")
-		for _, name := range []string{"c", "d"} {
-			u.client(name).wantPut(t.Context(), "k", nil)
-		}
+		u.client("c").wantPut(t.Context(), "k", nil)
 
 		old := c.logIn("blue")
 		u.run("backup create b1 --keyspace a", 0, "")

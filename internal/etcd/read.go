@@ -46,15 +46,28 @@ type live struct {
 // allKeys returns both the first key and the end of all keys, which are the same to etcd.
 func allKeys() []byte { return []byte{0} }
 
+// rangeOf returns the range of the keys with a prefix, as etcd's API spells it.
+func rangeOf(prefix []byte) (start, end []byte) {
+	start, end = prefix, base.PrefixEnd(prefix)
+	if len(start) == 0 {
+		start = allKeys()
+	}
+	if end == nil {
+		end = allKeys()
+	}
+	return start, end
+}
+
+// Count returns the present number of keys with a prefix.
+func (c *Client) Count(ctx context.Context, prefix []byte) (int64, error) {
+	start, end := rangeOf(prefix)
+	return c.count(ctx, start, end, 0)
+}
+
 // At returns the keys with a prefix at a revision, or at the present one for 0.
 func (c *Client) At(ctx context.Context, prefix []byte, revision int64) (Source, error) {
-	l := &live{c: c, start: prefix, end: base.PrefixEnd(prefix)}
-	if len(l.start) == 0 {
-		l.start = allKeys()
-	}
-	if l.end == nil {
-		l.end = allKeys()
-	}
+	l := &live{c: c}
+	l.start, l.end = rangeOf(prefix)
 	newest, err := c.revisionOf(ctx, l.start)
 	if err != nil {
 		return nil, err

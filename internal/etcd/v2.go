@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// v2Timeout bounds the request to one member. It is short, because the response only decides about a warning.
+	// v2Timeout bounds the request to one member. It is short, because most members do not serve that API.
 	v2Timeout = 3 * time.Second
 	// v2Bytes is how much of a listing is read. The keys follow a few short fields.
 	v2Bytes = 4 << 10

@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/internal/cli"
@@ -18,6 +20,8 @@ import (
 )
 
 const etcdPasswordVariable = "SHARDCTL_ETCD_PASSWORD"
+
+const overwriteAdvice = "Pass --overwrite to replace the keys that the source also has, and keep all others."
 
 var errOnlyPrefix = errors.New("the key is empty once the prefix is removed")
 
@@ -30,6 +34,7 @@ type etcdFlags struct {
 	from         string
 	dryRun       bool
 	skipBad      bool
+	overwrite    bool
 }
 
 func (f *etcdFlags) add(c *cobra.Command) {
@@ -40,6 +45,7 @@ func (f *etcdFlags) add(c *cobra.Command) {
 	fl.StringVar(&f.from, "from", "", "resume from the position that an interrupted run printed")
 	fl.BoolVar(&f.dryRun, "dry-run", false, "read and count the rows and list those that are too large, but write nothing")
 	fl.BoolVar(&f.skipBad, "skip-bad", false, "skip rows that are too large")
+	fl.BoolVar(&f.overwrite, "overwrite", false, "write although the target has keys; those that the source lacks stay")
 	fl.StringVar(&f.config.CA, "etcd-cacert", "", "CA certificate file for verifying etcd (default: the system's CAs)")
 	fl.StringVar(&f.config.Cert, "etcd-cert", "", "client certificate file for etcd")
 	fl.StringVar(&f.config.Key, "etcd-key", "", "private key file for --etcd-cert")
@@ -123,6 +129,14 @@ func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Cl
 		return nil, cli.Usagef("--etcd-password-file needs --etcd-user")
 	}
 	return etcd.NewClient(cfg)
+}
+
+// firstKey returns the lowest key in a range, or nil if the range is empty.
+func firstKey(ctx context.Context, r *client.Range) ([]byte, error) {
+	for row, err := range r.Scan(ctx, client.Limit(1), client.KeysOnly()) {
+		return bytes.Clone(row.Key), err
+	}
+	return nil, nil
 }
 
 // advise adds a line to the advice of an error that conn.explain has returned.

@@ -41,6 +41,8 @@ type exportFlags struct {
 	resume   bool
 	parallel int
 
+	skipKeyspaces bool
+
 	noSnapshot, requireSnapshot bool
 }
 
@@ -59,7 +61,8 @@ snapshot, the export warns and reads the remaining rows page by page. With --req
 continue an interrupted export after the last row in the file, pass --resume. The remaining rows then come from a later
 snapshot.
 
-The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or "etcdctl snapshot save".`,
+An export cannot hold keyspaces, so it needs --skip-keyspaces if its range contains one. To copy a keyspace, use
+"shardctl backup" or "etcdctl snapshot save".`,
 		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -99,6 +102,7 @@ The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or
 	fl.IntVar(&f.parallel, "parallel", 4, "read this many shards at the same time; if given, it implies --no-snapshot")
 	fl.BoolVar(&f.noSnapshot, "no-snapshot", false, "read page by page without a snapshot, which pauses no writes and keeps no disk space")
 	fl.BoolVar(&f.requireSnapshot, "require-snapshot", false, "fail unless all rows come from one snapshot")
+	fl.BoolVar(&f.skipKeyspaces, "skip-keyspaces", false, skipKeyspacesUsage)
 	c.AddCommand(newExportEtcd(o))
 	return c
 }
@@ -107,6 +111,12 @@ The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or
 const snapshotWait = 10 * time.Second
 
 func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db *client.DB, name string) error {
+	if !f.skipKeyspaces {
+		err := requireNoKeyspaces(ctx, db, []byte(f.prefix))
+		if err != nil {
+			return err
+		}
+	}
 	out := c.OutOrStdout()
 	var last []byte
 	if name != "-" {
@@ -144,7 +154,7 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 				e.Next = strings.TrimSpace(e.Next + " The export is incomplete: delete its output, and start over.")
 			} else if errors.As(err, &e) && name != "-" && f.format != "csv" {
 				e.Next = strings.TrimSpace(fmt.Sprintf("%s\nTo continue after the last row in the file, run `shardctl export %s --resume` "+
-					"with the same --prefix.", e.Next, name))
+					"with the same range and flags.", e.Next, name))
 			}
 			return err
 		}

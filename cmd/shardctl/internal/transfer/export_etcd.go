@@ -13,15 +13,17 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 )
 
 type etcdExport struct {
 	etcdFlags
-	noSnapshot bool
-	asJSON     bool
-	after      []byte // the key in --from
+	noSnapshot    bool
+	skipKeyspaces bool
+	asJSON        bool
+	after         []byte // the key in --from
 }
 
 func newExportEtcd(o *env.Conn) *cobra.Command {
@@ -29,12 +31,15 @@ func newExportEtcd(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "etcd URL[,URL...] [KEY --prefix]",
 		Short: "Copy rows into a running etcd",
-		Long: `Copy rows into a running etcd 3. Give the URL of one or more members, as http://HOST:PORT or https://HOST:PORT. The
-export overwrites existing keys in etcd and deletes none. A row with a TTL gets a lease, which it shares with the
-other rows that expire in the same second.
+		Long: `Copy rows into a running etcd 3. Give the URL of one or more members, as http://HOST:PORT or https://HOST:PORT. A row
+with a TTL gets a lease, which it shares with the other rows that expire in the same second.
+
+The export deletes nothing, so it needs --overwrite if etcd already has keys with the target prefix. It copies no
+keyspaces, so it needs --skip-keyspaces if its range contains one.
 
 The rows come from a consistent read snapshot, and the cluster keeps serving. If the export is interrupted, you can
-start it again. It also prints a --from flag that resumes it, but the remaining rows then come from a later snapshot.`,
+start it again with --overwrite. It also prints a --from flag that resumes it, but the remaining rows then come from a
+later snapshot.`,
 		Example: "  shardctl export etcd http://etcd1:2379 --dry-run\n  shardctl export etcd http://etcd1:2379 app/ --prefix --to-prefix /app/",
 		Args:    etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -51,12 +56,13 @@ start it again. It also prints a --from flag that resumes it, but the remaining 
 			}
 			defer cluster.Close()
 			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error {
-				if _, err := cluster.At(ctx, []byte(f.to), 0); err != nil { // so that --dry-run finds a wrong address or password
+				err := f.check(ctx, db, cluster)
+				if err != nil {
 					return err
 				}
 				w := cluster.NewWriter()
 				failure := f.run(ctx, c, db, w)
-				err := o.Explain(ctx, failure)
+				err = o.Explain(ctx, failure)
 				if !f.noSnapshot && (errors.Is(failure, client.ErrOverloaded) || errors.Is(failure, client.ErrSnapshotLost)) {
 					err = advise(err, "If the nodes cannot keep a snapshot, stop the writers and add --no-snapshot.")
 				}
@@ -69,7 +75,25 @@ start it again. It also prints a --from flag that resumes it, but the remaining 
 	}
 	f.add(c)
 	c.Flags().BoolVar(&f.noSnapshot, "no-snapshot", false, "read page by page without a snapshot, for nodes that cannot keep one")
+	c.Flags().BoolVar(&f.skipKeyspaces, "skip-keyspaces", false, skipKeyspacesUsage)
 	return c
+}
+
+// check fails if etcd would not end up as a copy of the range, unless a flag accepts that. It always asks etcd, so that
+// --dry-run finds a wrong address or password.
+func (f *etcdExport) check(ctx context.Context, db *client.DB, cluster *etcd.Client) error {
+	existing, err := cluster.Count(ctx, []byte(f.to))
+	if err != nil {
+		return err
+	}
+	if existing > 0 && !f.overwrite && f.from == "" { // keys that were deleted in Shardd would come back
+		return cli.Fail(cli.ExitConflict, "Delete them in etcd, or choose other keys with --to-prefix. "+overwriteAdvice,
+			"etcd already has %s where the export would write; nothing was written", base.Count(existing, "key"))
+	}
+	if f.skipKeyspaces {
+		return nil
+	}
+	return requireNoKeyspaces(ctx, db, []byte(f.prefix))
 }
 
 // rows yields the rows to export, and notes whether they come from a consistent snapshot.

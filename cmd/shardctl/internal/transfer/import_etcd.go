@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -30,9 +31,10 @@ type etcdImport struct {
 
 	priority priority
 
-	keyspace  string
-	skipUsers bool
-	limits    func() *sharddv1.CreateKeyspaceRequest
+	skipUsers, skipHashCheck, skipV2 bool
+
+	keyspace string
+	limits   func() *sharddv1.CreateKeyspaceRequest
 
 	follow, finish bool
 
@@ -40,6 +42,8 @@ type etcdImport struct {
 	source  etcd.Source
 	cluster *etcd.Client // of the source; nil for a file
 	stored  []byte       // in etcd, the key of the row up to which all are stored
+
+	lowest, highest []byte // of the keys of ordinary rows to write
 }
 
 func newImportEtcd(o *env.Conn) *cobra.Command {
@@ -47,12 +51,15 @@ func newImportEtcd(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "etcd FILE|URL[,URL...] [KEY --prefix]",
 		Short: "Import keys from an etcd snapshot file, a running etcd or kine",
-		Long: `Import the keys of etcd 3 as they were at one revision. History and the keys of etcd's v2 API are not copied.
+		Long: `Import the keys of etcd 3 as they were at one revision. History is not copied.
 
-  FILE   a file from "etcdctl snapshot save", whose hash is verified, or member/snap/db of a stopped member
+  FILE   a file from "etcdctl snapshot save", whose hash is verified
   URL    http://HOST:PORT or https://HOST:PORT of one or more members, or of kine; the import never writes to them
 
 All keys are checked first. If a key or a value is too large, the import lists that key and writes nothing.
+
+The file member/snap/db of a stopped member has no hash, and lacks the last writes unless the member was stopped cleanly.
+It needs --skip-hash-check. The keys of etcd's v2 API cannot be copied, so an etcd that shows any needs --skip-v2.
 
 With --keyspace, the import creates a new keyspace for programs that use etcd's API. The keys keep their revisions,
 versions and leases. The keyspace serves nothing until the import has finished, and then continues at a much higher
@@ -60,15 +67,17 @@ revision. After an interruption, repeat the command. This import requires admin 
 keys that clients could not put again within --max-request-bytes.
 
 The keyspace also gets etcd's users and roles with their passwords, unless you pass --skip-users, or choose or rename
-keys. If authentication is enabled in etcd, these users can then use the keyspace without a grant.
+keys. If authentication is enabled in etcd, these users can then use the keyspace without a grant, and any import that
+cannot take them along needs --skip-users.
 
 With --follow, programs keep using etcd during the import. The command copies the keys without checking them first, and
 then keeps the keyspace up to date. After an interruption, repeat it, and it resumes. Once it has caught up, stop the
 programs, and run the same command with --finish beside it. That activates the keyspace, and both commands end. They fail
 if etcd was written after the final revision.
 
-Without --keyspace, the keys become ordinary rows, and existing rows are overwritten. A key with a lease gets a TTL, and
-expires unless a client renews it in Shardd. An interrupted import prints the --from flag that resumes it.`,
+Without --keyspace, the keys become ordinary rows. If the cluster already has rows among them, the import needs
+--overwrite. A key with a lease gets a TTL, and expires unless a client renews it in Shardd. An interrupted import prints
+the --from flag that resumes it.`,
 		Example: "  shardctl import etcd http://etcd1:2379 --keyspace prod --follow\n  shardctl import etcd http://etcd1:2379 --keyspace prod --finish\n" +
 			"  shardctl import etcd snapshot.db --keyspace prod\n  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
 			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
@@ -99,7 +108,9 @@ expires unless a client renews it in Shardd. An interrupted import prints the --
 	c.Flags().IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
 	f.priority.addFlag(c)
 	c.Flags().StringVar(&f.keyspace, "keyspace", "", "create a keyspace with this name, and import into it")
-	c.Flags().BoolVar(&f.skipUsers, "skip-users", false, "with --keyspace: leave out etcd's users and roles")
+	c.Flags().BoolVar(&f.skipUsers, "skip-users", false, "leave out etcd's users and roles, so that their passwords no longer protect the keys")
+	c.Flags().BoolVar(&f.skipHashCheck, "skip-hash-check", false, "accept a file without a hash, which may lack the last writes")
+	c.Flags().BoolVar(&f.skipV2, "skip-v2", false, "leave out the keys of etcd's v2 API")
 	c.Flags().BoolVar(&f.follow, "follow", false, "with --keyspace: copy a running etcd, and keep the keyspace up to date until --finish")
 	c.Flags().BoolVar(&f.finish, "finish", false, "end an import with --follow, once the programs that write to etcd have stopped")
 	f.limits = keyspace.AddLimitFlags(c)
@@ -113,6 +124,10 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 		return err
 	}
 	defer closeSource()
+	err = f.requireNothingLost(ctx, name)
+	if err != nil {
+		return err
+	}
 	done, err := f.pass(ctx, c, nil)
 	if err == nil && done.bad > 0 && !f.skipBad {
 		if err := done.end(f.asJSON); err != nil {
@@ -125,6 +140,9 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 		if err := f.explainNoKeys(c, name); err != nil {
 			return err
 		}
+	}
+	if err == nil && db != nil {
+		err = f.requireNoRows(ctx, db)
 	}
 	if err == nil && db != nil {
 		done, err = f.pass(ctx, c, db)
@@ -140,6 +158,42 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 			"revision, delete the imported rows and import a file from `etcdctl snapshot save FILE`.", f.stored)
 	case f.stored != nil && cli.ExitCode(err) != cli.ExitUsage:
 		return advise(err, "Some rows were stored. To resume, repeat the command with --from %s:%x.", f.label(), f.stored)
+	}
+	return err
+}
+
+// requireNothingLost fails if the import would lose writes, keys or passwords of its source, unless a flag accepts that.
+func (f *etcdImport) requireNothingLost(ctx context.Context, name string) error {
+	file, isFile := f.source.(*etcd.Snapshot)
+	if isFile && !file.Hashed && !f.skipHashCheck {
+		return cli.Fail(cli.ExitUsage, "Start that etcd, and import its URL or a file from `etcdctl snapshot save FILE`. If the member was "+
+			"up to date and was stopped cleanly, pass --skip-hash-check.", "%s has no hash, so it is a member's own file, which may lack "+
+			"the last writes or have damage that cannot be detected; nothing was written", name)
+	}
+	if !isFile && !f.skipV2 && f.cluster.HasV2Keys(ctx) {
+		return cli.Fail(cli.ExitUsage, "`ETCDCTL_API=2 etcdctl ls --recursive` lists them. Convert them with `etcdctl migrate` of etcd 3.4, "+
+			"or pass --skip-v2 to leave them out.", "%s has keys in its v2 store, which the import cannot copy; nothing was written", name)
+	}
+	return f.requireNoPasswordsLost(ctx)
+}
+
+// requireNoRows fails if the cluster has a row among the keys that the first pass has found. The import deletes nothing, so the
+// rows of a trial would bring back keys that etcd has deleted since.
+func (f *etcdImport) requireNoRows(ctx context.Context, db *client.DB) error {
+	if f.overwrite || f.from != "" || f.lowest == nil {
+		return nil
+	}
+	target, err := db.Range(f.lowest, append(f.highest, 0))
+	if err != nil {
+		return err
+	}
+	key, err := firstKey(ctx, target)
+	switch {
+	case errors.Is(err, client.ErrDenied):
+		return cli.Fail(cli.ExitDenied, "Pass --overwrite to import without that check.", "check that the import overwrites no rows: %w", err)
+	case key != nil:
+		return cli.Fail(cli.ExitConflict, "Delete those rows, or choose other keys with --to-prefix. "+overwriteAdvice,
+			"the cluster already has rows among the keys to import, such as %s; nothing was written", cli.Quote(key))
 	}
 	return err
 }
@@ -210,10 +264,6 @@ func (f *etcdImport) open(ctx context.Context, o *env.Conn, c *cobra.Command, na
 			cluster.Close()
 			return nil, err
 		}
-		if cluster.HasV2Keys(ctx) {
-			fmt.Fprintf(c.ErrOrStderr(), "warning: %s has keys in its v2 store, which the import does not copy: "+
-				"`ETCDCTL_API=2 etcdctl ls --recursive` lists them\n", name)
-		}
 		f.cluster = cluster
 		return cluster.Close, nil
 	}
@@ -224,10 +274,6 @@ func (f *etcdImport) open(ctx context.Context, o *env.Conn, c *cobra.Command, na
 	if f.source = file; f.from != "" && at != f.label() {
 		file.Close()
 		return nil, cli.Usagef("--from %s is not a position in %s, which has revision %d", f.from, name, file.Revision())
-	}
-	if !file.Hashed && !f.asJSON {
-		fmt.Fprintf(c.ErrOrStderr(), "%s has no hash. Its structure is valid, but damage within a key or value cannot be detected.\nIf "+
-			"its etcd member was not stopped cleanly, the file may lack the last writes.\n", name)
 	}
 	return file.Close, nil
 }
@@ -261,6 +307,12 @@ func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) 
 		} else if err := row.check(); err != nil {
 			done.addBad(from.Key, err, db == nil && !f.asJSON)
 			return nil
+		}
+		if f.lowest == nil || bytes.Compare(row.key, f.lowest) < 0 {
+			f.lowest = row.key
+		}
+		if bytes.Compare(row.key, f.highest) > 0 {
+			f.highest = row.key
 		}
 		err := im.add(0, row)
 		if err == nil && db != nil && len(im.rows) == 0 { // this row has ended a part

@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -227,21 +228,11 @@ func (im *followedImport) requireNoWriters(ctx context.Context) error {
 func (im *followedImport) readUsers(ctx context.Context) (*sharddv1.KeyspaceUsers, error) {
 	at := im.state.GetPosition()
 	im.skipUsers = im.skipUsers || at.GetSkipUsers()
-	if im.skipUsers {
-		return &sharddv1.KeyspaceUsers{}, im.findUsers(ctx, nil) // it only warns
-	}
-	if im.cluster.UsersAreAt(ctx, at.GetAuthRevision(), at.GetAuthEnabled()) {
+	if !im.skipUsers && im.cluster.UsersAreAt(ctx, at.GetAuthRevision(), at.GetAuthEnabled()) {
 		return nil, nil
 	}
-	users, err := im.source.Users(ctx)
-	if errors.Is(err, etcd.ErrNotRoot) {
-		return nil, cli.Fail(cli.ExitDenied, "Log in as such a user, or pass --skip-users.", "read the users: %v", err)
-	}
-	if users == nil {
-		return &sharddv1.KeyspaceUsers{}, err
-	}
-	im.noteAuthentication(users)
-	return users, nil
+	users, err := im.usersToImport(ctx)
+	return cmp.Or(users, &sharddv1.KeyspaceUsers{}), err
 }
 
 // owner returns the field of the position that names the latest run of this kind.

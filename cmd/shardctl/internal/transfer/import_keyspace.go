@@ -18,7 +18,6 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/etcd"
 )
 
@@ -41,7 +40,7 @@ type keyspaceImport struct {
 // checkKeyspaceFlags rejects the flags that do not apply to the chosen target.
 func (f *etcdImport) checkKeyspaceFlags(c *cobra.Command) error {
 	intoKeyspace := c.Flags().Changed("keyspace")
-	for _, flag := range slices.Concat(keyspace.LimitFlagNames(), []string{"skip-users", "follow", "finish"}) {
+	for _, flag := range slices.Concat(keyspace.LimitFlagNames(), []string{"follow", "finish"}) {
 		if !intoKeyspace && c.Flags().Changed(flag) {
 			return cli.Usagef("--%s needs --keyspace", flag)
 		}
@@ -54,6 +53,8 @@ func (f *etcdImport) checkKeyspaceFlags(c *cobra.Command) error {
 		return cli.Usagef("--keyspace: %w", err)
 	case f.from != "":
 		return cli.Usagef("--from does not apply with --keyspace: repeat the command without it, and the import starts over")
+	case f.overwrite:
+		return cli.Usagef("--overwrite does not apply with --keyspace, because that import creates a new keyspace")
 	case c.Flags().Changed("parallel"):
 		return cli.Usagef("--parallel does not apply with --keyspace, because the batches of that import follow each other")
 	}
@@ -78,15 +79,19 @@ func (f *etcdImport) intoKeyspace(ctx context.Context, o *env.Conn, c *cobra.Com
 		return err
 	}
 	defer closeSource()
+	err = f.requireNothingLost(ctx, name)
+	if err != nil {
+		return err
+	}
 	im := &keyspaceImport{etcdImport: f, c: c, leases: map[int64]etcd.Lease{}}
 	if f.follow || f.finish {
 		return (&followedImport{keyspaceImport: im, admin: a}).run(ctx, o, name)
 	}
-	done, err := im.check(ctx, name)
-	if err == nil {
-		err = im.findUsers(ctx, a)
-		done.users = im.users
+	im.users, err = im.usersToImport(ctx)
+	if err != nil {
+		return err
 	}
+	done, err := im.check(ctx, name)
 	if err == nil && a != nil {
 		done, err = im.load(ctx, o, a)
 	}
@@ -120,7 +125,7 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 	if im.prefix != "" { // the other leases belong to other programs
 		maps.DeleteFunc(im.leases, func(id int64, _ etcd.Lease) bool { return !used[id] })
 	}
-	done.leases = int64(len(im.leases))
+	done.leases, done.users = int64(len(im.leases)), im.users
 	if err == nil && done.rows+done.bad+done.leased == 0 {
 		err = im.explainNoKeys(im.c, name)
 	}
@@ -139,46 +144,6 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 	}
 	oversized.warn(im.c.ErrOrStderr())
 	return done, nil
-}
-
-// findUsers sets the users to import, or warns if the source has users that cannot be imported. a is nil in a dry run.
-func (im *keyspaceImport) findUsers(ctx context.Context, a *admin.Client) error {
-	leaveOut := func(why string) error {
-		fmt.Fprintf(im.c.ErrOrStderr(), "warning: users and roles are not imported, because %s; only the access document will protect "+
-			"the keyspace\n", why)
-		return nil
-	}
-	if im.skipUsers {
-		return leaveOut("of --skip-users")
-	}
-	found, err := im.source.Users(ctx)
-	switch {
-	case errors.Is(err, etcd.ErrNotRoot):
-		return leaveOut(err.Error())
-	case err != nil || found == nil:
-		return err
-	case im.prefix != "" || im.to != "":
-		return leaveOut("their permissions are meant for all keys under their old names, and this import chooses or renames keys")
-	}
-	if a != nil {
-		v, err := a.ClusterVersion(ctx)
-		if err != nil {
-			return err
-		}
-		if v.Cluster < uint32(clusterversion.V5) {
-			return leaveOut(fmt.Sprintf("they need cluster version %s, and the cluster is at version %d", clusterversion.V5, v.Cluster))
-		}
-	}
-	im.users = found
-	im.noteAuthentication(found)
-	return nil
-}
-
-func (im *keyspaceImport) noteAuthentication(users *sharddv1.KeyspaceUsers) {
-	if users.GetEnabled() {
-		fmt.Fprintf(im.c.ErrOrStderr(), "note: authentication is enabled in the source, so its users can use keyspace %s without a "+
-			"grant; --skip-users leaves them out\n", im.keyspace)
-	}
 }
 
 // updateOverhead bounds what a conditional update adds to its value and the three copies of its key: a comparison, a put with a
