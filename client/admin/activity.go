@@ -10,7 +10,7 @@ import (
 
 // Diagnose makes a node measure its disk, its system and its links to the other nodes. It uses at most half of the time that
 // remains in ctx. The endpoint forwards the call to the given node, and node 0 means the endpoint itself (see At). The call
-// needs no quorum. Older releases fail with ErrUnsupported.
+// needs no quorum.
 func (c *Client) Diagnose(ctx context.Context, node uint64) (*sharddv1.DiagnoseResponse, error) {
 	return ask(ctx, c, "diagnose", quick, sharddv1.AdminServiceClient.Diagnose, &sharddv1.DiagnoseRequest{NodeId: node})
 }
@@ -22,13 +22,11 @@ func (c *Client) DebugInfo(ctx context.Context, node uint64) (*sharddv1.DebugInf
 }
 
 // ListLocks returns the oldest locks and claims of transactions in the cluster, and who waits for them. It needs no quorum.
-// Older releases fail with ErrUnsupported.
 func (c *Client) ListLocks(ctx context.Context, req *sharddv1.ListLocksRequest) (*sharddv1.ListLocksResponse, error) {
 	return Read(ctx, c, "list locks", sharddv1.AdminServiceClient.ListLocks, req)
 }
 
-// ListViews returns the open views (client.Snapshot) of the cluster, the oldest first. It needs no quorum. Older releases
-// fail with ErrUnsupported.
+// ListViews returns the open views (client.Snapshot) of the cluster, the oldest first. It needs no quorum.
 func (c *Client) ListViews(ctx context.Context) (*sharddv1.ListViewsResponse, error) {
 	return call(ctx, c, "list views", quick, func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ListViewsResponse, error) {
 		return sharddv1.NewViewServiceClient(cc).ListViews(ctx, &sharddv1.ListViewsRequest{})
@@ -44,8 +42,7 @@ func (c *Client) CloseView(ctx context.Context, id string) error {
 	return err
 }
 
-// ListWatches returns the open watches of the cluster, the oldest first. It needs no quorum. Older releases fail with
-// ErrUnsupported.
+// ListWatches returns the open watches of the cluster, the oldest first. It needs no quorum.
 func (c *Client) ListWatches(ctx context.Context) (*sharddv1.ListWatchesResponse, error) {
 	return call(ctx, c, "list watches", quick, func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ListWatchesResponse, error) {
 		return sharddv1.NewWatchServiceClient(cc).ListWatches(ctx, &sharddv1.ListWatchesRequest{})
@@ -54,7 +51,7 @@ func (c *Client) ListWatches(ctx context.Context) (*sharddv1.ListWatchesResponse
 
 // StartReclaim makes a node start freeing the disk space of deleted and overwritten rows. It returns immediately, and the work
 // continues in the background. The endpoint forwards the call to the given node, and node 0 means the endpoint itself (see At).
-// The call needs no quorum. Older releases fail with ErrUnsupported.
+// The call needs no quorum.
 func (c *Client) StartReclaim(ctx context.Context, node uint64) (*sharddv1.ReclaimResponse, error) {
 	return ask(ctx, c, "reclaim", local, sharddv1.AdminServiceClient.Reclaim, &sharddv1.ReclaimRequest{NodeId: node, Start: true})
 }

@@ -201,7 +201,7 @@ func (c *Client) Health(ctx context.Context) (*sharddv1.HealthResponse, error) {
 }
 
 // Findings is like Health, but adds problems that need attention although they do not take the node out of service. The node
-// contacts its peers to find them. Nodes that do not support findings return only their health checks.
+// contacts its peers to find them.
 func (c *Client) Findings(ctx context.Context) (*sharddv1.HealthResponse, error) {
 	return ask(ctx, c, "health", quick, sharddv1.AdminServiceClient.Health, &sharddv1.HealthRequest{Findings: true})
 }
@@ -268,8 +268,7 @@ func (c *Client) SetSnapshotLimits(ctx context.Context, send, receive uint64) (n
 	return resp.GetSendBytesPerSecond(), resp.GetReceiveBytesPerSecond(), err
 }
 
-// ClusterVersion returns the cluster version, and the reasons why the cluster cannot move to the next version. It fails with
-// ErrUnsupported if the meta shard's leader runs the first release, which means that the cluster is at version 1.
+// ClusterVersion returns the cluster version, and the reasons why the cluster cannot move to the next version.
 func (c *Client) ClusterVersion(ctx context.Context) (*sharddv1.ClusterVersionResponse, error) {
 	return ask(ctx, c, "cluster version", quick, sharddv1.AdminServiceClient.ClusterVersion,
 		&sharddv1.ClusterVersionRequest{})

@@ -238,9 +238,6 @@ func (c *Client) answering(ctx context.Context) (*Client, error) {
 		if at, err := c.first(find, func(ctx context.Context, n sharddv1.AdminServiceClient) error {
 			// The smallest question that only the leader of the meta shard can answer.
 			_, err := n.ListJobs(ctx, &sharddv1.ListJobsRequest{Running: true, Limit: 1})
-			if status.Code(err) == codes.Unimplemented {
-				return nil
-			}
 			return err
 		}); err == nil {
 			return at, nil

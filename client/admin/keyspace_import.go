@@ -28,16 +28,8 @@ type KeyspaceImport struct {
 
 // BeginKeyspaceImport creates a keyspace for the keys and leases of an etcd cluster. The keyspace serves nothing until Finish has
 // succeeded. If an earlier import of the name has not finished, its keyspace is deleted, unless that import follows its source.
-// The call fails with ErrConflict if any other keyspace has the name. Users and roles need cluster version 5.
+// The call fails with ErrConflict if any other keyspace has the name.
 func (c *Client) BeginKeyspaceImport(ctx context.Context, req *sharddv1.BeginKeyspaceImportRequest) (*KeyspaceImport, error) {
-	if err := c.requireRequestLimits(ctx, "begin the import", req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
-		return nil, err
-	}
-	if req.GetUsers() != nil {
-		if err := c.requireVersion5(ctx, "begin the import", "users or roles"); err != nil {
-			return nil, err
-		}
-	}
 	resp, err := call(ctx, c, "begin the import", wholeKeyspace,
 		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.BeginKeyspaceImportResponse, error) {
 			return sharddv1.NewKeyspaceImportServiceClient(cc).BeginKeyspaceImport(ctx, req)
@@ -69,7 +61,7 @@ func (im *KeyspaceImport) Finish(ctx context.Context) (*sharddv1.KeyspaceInfo, e
 // ID returns the id by which UpdateKeyspaceImport names the import.
 func (im *KeyspaceImport) ID() uint64 { return im.id }
 
-// UpdateKeyspaceImport stores the next changes of an import that follows a running source. It needs cluster version 7.
+// UpdateKeyspaceImport stores the next changes of an import that follows a running source.
 func (c *Client) UpdateKeyspaceImport(ctx context.Context, req *sharddv1.UpdateKeyspaceImportRequest) (*sharddv1.FollowedImport, error) {
 	resp, err := importStep(ctx, c, "import changes", sharddv1.KeyspaceImportServiceClient.UpdateKeyspaceImport, req)
 	return resp.GetState(), err

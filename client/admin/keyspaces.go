@@ -2,15 +2,11 @@ package admin
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 type keyspaceClient = sharddv1.KeyspaceServiceClient
@@ -25,34 +21,9 @@ func askKeyspaces[Q, R any](ctx context.Context, c *Client, name string, p pace,
 	})
 }
 
-// requireRequestLimits fails if a call sets limits on requests that the cluster cannot store. The nodes check that too, but a node
-// of an older release would ignore the fields, and report success.
-func (c *Client) requireRequestLimits(ctx context.Context, call string, txnOps, requestBytes int64) error {
-	if base.HasDefaultRequestLimits(txnOps, requestBytes) {
-		return nil
-	}
-	return c.requireVersion5(ctx, call, "its own max-txn-ops or max-request-bytes")
-}
-
-// requireVersion5 returns an error unless the cluster can have a keyspace with a feature that older nodes would ignore.
-func (c *Client) requireVersion5(ctx context.Context, call, feature string) error {
-	v, err := c.ClusterVersion(ctx)
-	if err != nil || v.Cluster >= uint32(clusterversion.V5) {
-		return err
-	}
-	return &Error{
-		Call: call, Kind: ErrConflict, Code: codes.FailedPrecondition, Remedy: "upgrade all nodes, and see `shardctl upgrade status`",
-		Err: fmt.Errorf("a keyspace with %s needs cluster version %s, but the cluster is at version %d", feature, clusterversion.V5, v.Cluster),
-	}
-}
-
 // CreateKeyspace creates an empty keyspace, which serves etcd's API. It is idempotent: if an active keyspace with the same name
-// and limits exists, the response says so. It fails with ErrConflict if any other keyspace has the name, or if the cluster version
-// is below 4. Other limits on requests than the defaults need cluster version 5.
+// and limits exists, the response says so. It fails with ErrConflict if any other keyspace has the name.
 func (c *Client) CreateKeyspace(ctx context.Context, req *sharddv1.CreateKeyspaceRequest) (*sharddv1.CreateKeyspaceResponse, error) {
-	if err := c.requireRequestLimits(ctx, "create keyspace", req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
-		return nil, err
-	}
 	return askKeyspaces(ctx, c, "create keyspace", change, keyspaceClient.CreateKeyspace, req)
 }
 
@@ -69,9 +40,6 @@ func (c *Client) DescribeKeyspace(ctx context.Context, name string) (*sharddv1.D
 
 // SetKeyspaceLimits changes the limits that the request sets. It fails with ErrConflict if the keyspace is not active.
 func (c *Client) SetKeyspaceLimits(ctx context.Context, req *sharddv1.SetKeyspaceLimitsRequest) (*sharddv1.KeyspaceInfo, error) {
-	if err := c.requireRequestLimits(ctx, "set keyspace limits", req.GetMaxTxnOps(), req.GetMaxRequestBytes()); err != nil {
-		return nil, err
-	}
 	resp, err := askKeyspaces(ctx, c, "set keyspace limits", change, keyspaceClient.SetKeyspaceLimits, req)
 	return resp.GetKeyspace(), err
 }

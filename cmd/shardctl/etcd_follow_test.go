@@ -522,27 +522,6 @@ func TestASecondImporterIsNoticed(t *testing.T) {
 	})
 }
 
-func TestFollowingNeedsClusterVersion7(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		m := newEtcdMove(t)
-		nw := networkOf(m.to.site.Dial)
-		nw.DialEtcd = m.dial
-		nw.Options = append(nw.Options, grpc.WithChainUnaryInterceptor(
-			func(ctx context.Context, method string, req, resp any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				err := invoke(ctx, method, req, resp, cc, opts...)
-				if version, ok := resp.(*sharddv1.ClusterVersionResponse); ok {
-					version.Cluster = 6
-				}
-				return err
-			}))
-		code, _, errOut := executeOn(t, nw, m.to.endpoints, "import", "etcd", m.url, "--keyspace=copy", "--follow")
-		if code != cli.ExitConflict || !strings.Contains(errOut, "needs cluster version 7, but the cluster is at version 6") {
-			t.Errorf("exit code %d: %s", code, errOut)
-		}
-		m.to.run("keyspace show copy", cli.ExitNotFound, "")
-	})
-}
-
 // The test uses the real clock, because etcd is a process.
 func TestARealEtcdIsFollowedWithItsUsers(t *testing.T) {
 	server := etcdtest.Start(t)

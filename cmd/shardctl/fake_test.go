@@ -168,20 +168,30 @@ func (f *fakeCluster) NodeStatus(context.Context, *sharddv1.NodeStatusRequest) (
 	return &sharddv1.NodeStatusResponse{ClusterId: "c", NodeId: 1, Address: f.addr}, nil
 }
 
+func (f *fakeCluster) Diagnose(ctx context.Context, _ *sharddv1.DiagnoseRequest) (*sharddv1.DiagnoseResponse, error) {
+	st, err := f.NodeStatus(ctx, nil)
+	return &sharddv1.DiagnoseResponse{Status: st}, err
+}
+
+func (f *fakeCluster) ListLocks(context.Context, *sharddv1.ListLocksRequest) (*sharddv1.ListLocksResponse, error) {
+	return &sharddv1.ListLocksResponse{}, nil
+}
+
 func (f *fakeCluster) ListNodes(context.Context, *sharddv1.ListNodesRequest) (*sharddv1.ListNodesResponse, error) {
 	return &sharddv1.ListNodesResponse{Nodes: f.nodes()}, nil
 }
 
 func (f *fakeCluster) nodes() []*sharddv1.NodeInfo {
+	notUpgraded := &sharddv1.Versions{Least: 1, Greatest: 1, Accepted: 1}
 	return []*sharddv1.NodeInfo{
 		{NodeId: 1, Address: f.addr, Alive: true, MetaLeader: true, Replicas: 3, Leaders: 2, DiskBytes: 5 << 20,
 			DiskFreeBytes: 7 << 30, DiskLevel: "ok", Draining: "none", CpuMillis: 420, ShardBytes: 300 << 20,
 			Load:   &sharddv1.Load{Reads: 12000, Writes: 345, ReadBytes: 12 << 20, WriteBytes: 350 << 10, CpuMicros: 410000},
 			Labels: map[string]string{"zone": "a"}, Versions: &sharddv1.Versions{Least: 1, Greatest: 2, Accepted: 1}},
-		{NodeId: 2, Address: "127.0.0.1:1", LastSeenMs: 61000, Replicas: 2, DiskFreeBytes: 1 << 30, DiskLevel: "ok"},
+		{NodeId: 2, Address: "127.0.0.1:1", LastSeenMs: 61000, Replicas: 2, DiskFreeBytes: 1 << 30, DiskLevel: "ok", Versions: notUpgraded},
 		{NodeId: 3, Address: f.addr, Alive: true, Replicas: 3, DiskFreeBytes: 90 << 20, DiskLevel: "low",
 			Draining: "leaders", Unhealthy: "disk stalled for 3s", Commission: "decommissioning",
-			Load: &sharddv1.Load{Reads: 0.25}},
+			Load: &sharddv1.Load{Reads: 0.25}, Versions: notUpgraded},
 	}
 }
 
@@ -191,7 +201,7 @@ func (f *fakeCluster) ClusterStatus(_ context.Context, req *sharddv1.ClusterStat
 		tally.Adder(s)(s.ShardId)
 	}
 	return &sharddv1.ClusterStatusResponse{Details: tally.Details, ClusterId: "c", Nodes: f.nodes(), Shards: 3, ShardsUnderReplicated: 1,
-		MetaLeader: 1}, nil
+		MetaLeader: 1, ClusterVersion: 1}, nil
 }
 
 func (f *fakeCluster) shards() []*sharddv1.ShardInfo {
@@ -394,9 +404,14 @@ func (f *fakeCluster) SetBalance(_ context.Context, r *sharddv1.SetBalanceReques
 		f.driver.set = r.GetLimits()
 	}
 	if r.GetResetSplitBytes() {
-		f.driver.set = &sharddv1.BalanceLimits{SplitBytesReason: "automatic"}
+		f.driver.set = nil
 	}
-	return &sharddv1.SetBalanceResponse{Limits: f.balanceLimits(), Paused: f.driver.paused}, nil
+	limits := f.balanceLimits()
+	limits.SplitBytesReason = "automatic"
+	if f.driver.set.GetSplitBytes() != 0 {
+		limits.SplitBytesReason = "set for the cluster"
+	}
+	return &sharddv1.SetBalanceResponse{Limits: limits, Paused: f.driver.paused}, nil
 }
 
 func (f *fakeCluster) Simulate(_ context.Context, r *sharddv1.SimulateRequest) (*sharddv1.SimulateResponse, error) {

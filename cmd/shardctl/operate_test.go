@@ -1,8 +1,6 @@
 package main
 
 import (
-	"cmp"
-	"context"
 	"fmt"
 	"io"
 	"os"
@@ -10,9 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/grpc"
-
-	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
@@ -21,7 +16,6 @@ import (
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/node"
-	"github.com/shardd/shardd/transport"
 )
 
 // operator runs commands at one endpoint of a site. Patterns see the output with each run of white space as one blank.
@@ -213,34 +207,6 @@ func TestChecksFindANodeWithAnotherCA(t *testing.T) {
 		dirs[0].file("ca.crt", both)
 		o.run(0, "", "health")
 		o.run(0, "", "doctor node network")
-	})
-}
-
-// firstRelease is a node that knows no cluster versions.
-type firstRelease struct {
-	sharddv1.UnimplementedAdminServiceServer
-	leader *sharddv1.NodeInfo
-}
-
-func (f firstRelease) ListNodes(context.Context, *sharddv1.ListNodesRequest) (*sharddv1.ListNodesResponse, error) {
-	return &sharddv1.ListNodesResponse{Nodes: []*sharddv1.NodeInfo{f.leader}}, nil
-}
-
-func TestAnUpgradeIsPausedOnceANewNodeLeads(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		upgraded := grow(t, 1, "")
-		old := func(leader string) operator {
-			lis, srv := upgraded.listen(), grpc.NewServer(transport.ServerOptions()...)
-			addr := lis.Addr().String()
-			sharddv1.RegisterAdminServiceServer(srv, firstRelease{leader: &sharddv1.NodeInfo{Address: cmp.Or(leader, addr), MetaLeader: true}})
-			go func() { _ = srv.Serve(lis) }() // it ends with Stop
-			t.Cleanup(srv.Stop)
-			return operator{site: upgraded.site, endpoint: addr}
-		}
-		old("").run(cli.ExitConflict, "`shardctl shards transfer-leader s1 --to NODE`", "upgrade pause")
-		follower := old(upgraded.endpoint)
-		follower.run(0, "paused", "upgrade pause")
-		follower.run(0, "paused", "upgrade status")
 	})
 }
 

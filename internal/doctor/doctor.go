@@ -30,7 +30,7 @@ type Node struct {
 	ID            uint64 // 0: it belongs to no cluster, or is an endpoint that has not answered
 	Name, Address string
 	Version       string
-	// Report is nil if Error is set, or if the node runs a release that cannot measure.
+	// Report is nil if Error is set.
 	Report *pb.DiagnoseResponse
 	// Error says why the node has not answered.
 	Error string
@@ -182,9 +182,6 @@ func answers(n *Node) Result {
 		return result(Bad, cmp.Or(n.WayOut, remedy), "at %s: %s", n.Address, n.Error)
 	case verdict.TLSCause(n.DirectError) != "":
 		return result(Bad, verdict.TLSRemedy, "only through %s; at %s: %s", n.Relay, n.Address, n.DirectError)
-	case n.Report == nil:
-		return result(Skipped, "", "the node runs an older release that cannot take measurements; docs/howto/upgrade.md describes "+
-			"how to upgrade it")
 	case n.Relay != "":
 		return result(Warn, "clients must reach every node: open the firewall, or give the node another address with `shardd start "+
 			"--advertise HOST:PORT`",

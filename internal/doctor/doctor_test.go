@@ -58,7 +58,6 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 			n.Report, n.Error = nil, "refused"
 			c.Nodes[1].Report.Peers[0], c.Nodes[2].Report.Peers[0] = &pb.PeerProbe{NodeId: 1, Error: "x"}, &pb.PeerProbe{NodeId: 1, Error: "x"}
 		}},
-		{"node.answers n1 skipped, " + differUnknown, "older release", func() { n.Report = nil }},
 		{"node.answers n1 warn", "only through b:1", func() { n.Relay = "b:1" }},
 		{"node.health n1 warn", "backups: old", func() { r.Checks = []*pb.HealthCheck{{Name: "backups", Ok: true, Detail: "warning: old"}} }},
 		{"node.health n1 bad", "damage: 7.sst", func() { r.Checks = []*pb.HealthCheck{{Name: "damage", Detail: "7.sst"}} }},

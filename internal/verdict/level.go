@@ -50,7 +50,7 @@ func (c Check) Level() Level {
 }
 
 // Judge returns the level of a cluster and a sentence that explains it. The checks cannot tell how many replicas of a shard
-// still run, so Judge calls detailed, see Inventory, unless the checks alone decide. An error from it means AtRisk.
+// still run, so Judge calls detailed unless the checks alone decide. An error from it means AtRisk.
 // A check that passes but alerts lowers the level too, so only Failed says whether a rolling restart may go on.
 func Judge(checks []Check, detailed func(silent []uint64) (*pb.ClusterStatusResponse, error)) (Level, string) {
 	level, worst := Healthy, Check{}

@@ -54,8 +54,7 @@ loss of a node, but can still be healthy. A node that is permanently lost fails 
 					return err
 				}
 				piped, sumsUp := !o.JSON() && !env.IsTerminal(c.OutOrStdout()), s.Large() && !all
-				// Release 0.5.0 counts removed nodes too, and scripts may search for the verdict wherever it prints one.
-				pipeGetsVerdict := len(s.Nodes) > verdict.FewNodes && !all
+				pipeGetsVerdict := len(s.Nodes) > verdict.FewNodes && !all // removed nodes count too
 				if piped && !pipeGetsVerdict {
 					return cmp.Or(PrintHealth(c, checks, false), err)
 				}

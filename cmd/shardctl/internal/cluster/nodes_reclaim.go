@@ -74,8 +74,6 @@ func (n *reclaiming) ended() bool { return n.err != nil || n.last.GetStep() == "
 // take records the response or error of a call.
 func (n *reclaiming) take(r *sharddv1.ReclaimResponse, err error) {
 	switch {
-	case errors.Is(err, admin.ErrUnsupported):
-		n.err = errors.New("this node or the endpoint runs an older release that does not support this command")
 	case err != nil && (n.last == nil || !env.Retryable(err) || time.Since(n.heard) > env.MaxSilence):
 		n.err = err
 	case err != nil:

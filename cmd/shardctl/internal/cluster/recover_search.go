@@ -94,10 +94,6 @@ func knownAddresses(ctx context.Context, a *admin.Client, of []uint64) (*sharddv
 	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
 	defer cancel()
 	report, err := a.Diagnose(ctx, 0)
-	if errors.Is(err, admin.ErrUnsupported) {
-		st, err := a.NodeStatus(ctx)
-		return st, nil, err
-	}
 	addrs := make(map[uint64]string)
 	for _, p := range report.GetPeers() {
 		if slices.Contains(of, p.GetNodeId()) {

@@ -57,7 +57,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 					"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),
 					"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": shardNames(ill.GetJoint(), 0),
 					"replica_down": shardNames(ill.GetReplicaDown(), 0), "jobs": render.ListOf(running, jobs.ToJSON),
-					"cluster_version": max(st.GetClusterVersion(), 1)}
+					"cluster_version": st.GetClusterVersion()}
 				if driver != nil {
 					out["driver"] = driverJSON(driver)
 				}
@@ -109,10 +109,10 @@ func accessLine(st *sharddv1.ClusterStatusResponse) string {
 	return ""
 }
 
-// askDriver returns the state of the placement driver, nil if the nodes have none or it does not answer at the moment.
+// askDriver returns the state of the placement driver, or nil if it does not respond or the caller is no admin.
 func askDriver(ctx context.Context, a *admin.Client) (*sharddv1.BalanceStatusResponse, error) {
 	b, err := a.BalanceStatus(ctx)
-	if errors.Is(err, admin.ErrUnsupported) || errors.Is(err, admin.ErrUnreachable) || errors.Is(err, admin.ErrDenied) {
+	if errors.Is(err, admin.ErrUnreachable) || errors.Is(err, admin.ErrDenied) {
 		return nil, nil
 	}
 	return b, err
@@ -159,10 +159,11 @@ func shardLine(st *sharddv1.ClusterStatusResponse) string {
 
 // versionLine returns the cluster version, and says so if all nodes support a later version.
 func versionLine(st *sharddv1.ClusterStatusResponse) string {
-	at, next := max(st.GetClusterVersion(), 1), uint32(0)
+	at, next := st.GetClusterVersion(), uint32(0)
 	for _, n := range st.GetNodes() {
-		if g := max(n.GetVersions().GetGreatest(), 1); !render.Removed(n) && render.Reported(n) && (next == 0 || g < next) {
-			next = g
+		greatest := n.GetVersions().GetGreatest()
+		if !render.Removed(n) && render.Reported(n) && (next == 0 || greatest < next) {
+			next = greatest
 		}
 	}
 	if next > at {

@@ -23,7 +23,7 @@ func TestHealthAsksALargeClusterLessOften(t *testing.T) {
 func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 	for _, c := range []struct {
 		modes, next string
-		nodes       []string // address, mode and perhaps "plain"; no mode: a release without TLS
+		nodes       []string // address, mode if it is known, and perhaps "plain"
 	}{
 		{"", "", []string{"127.0.0.1:1 off", "localhost:2", "[::1]:3 off"}},
 		{"off on all nodes: anyone", "create certificates", []string{"10.0.0.1:1", "10.0.0.2:1 off"}},

@@ -15,8 +15,7 @@ import (
 )
 
 // On a terminal, health and status of a cluster of more than verdict.FewNodes lead with the verdict and the exceptions, and sum up
-// the rest. A pipe gets every row, as for a small cluster. The verdict and the sums follow those rows, because release 0.5.0 has
-// printed them to pipes too, and scripts may search for them.
+// the rest. A pipe gets every row, as for a small cluster. The verdict and the sums follow those rows.
 
 const (
 	// mostAlike is the number of nodes that get a line of their own for the same check.

@@ -2,9 +2,7 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -34,11 +32,7 @@ new features, and you can no longer roll back. See docs/howto/upgrade.md.`,
 		Short:   "Show the cluster version, and what blocks the next version",
 		Example: `  shardctl upgrade status`,
 		RunE: runVersion(o, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
-			v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.ClusterVersion(ctx) })
-			if errors.Is(err, admin.ErrUnsupported) {
-				return firstVersion(), nil
-			}
-			return v, err
+			return a.ClusterVersion(ctx)
 		}),
 	}, &cobra.Command{
 		Use:   "finalize",
@@ -52,11 +46,7 @@ It is safe to repeat.`,
 		Use:   "pause",
 		Short: "Prevent the cluster from raising its version automatically",
 		Long: `Prevent the cluster from raising its version automatically, until you run "shardctl upgrade resume". During the pause
-you can roll nodes back to the previous release. The pause persists across restarts.
-
-The first release cannot store a pause. To pause an upgrade from that release, upgrade one node, make it the leader of
-the meta shard with "shardctl shards transfer-leader s1 --to NODE", and then pause. The settle time does not start until
-the last node is upgraded.`,
+you can roll nodes back to the previous release. The pause persists across restarts.`,
 		Example: `  shardctl upgrade pause`,
 		RunE:    setPaused(o, true),
 	}, &cobra.Command{
@@ -68,53 +58,15 @@ the last node is upgraded.`,
 	return c
 }
 
-// firstVersion stands for the answer of nodes that do not know cluster versions.
-func firstVersion() *sharddv1.ClusterVersionResponse {
-	return &sharddv1.ClusterVersionResponse{Cluster: 1, Accepted: 1, Waiting: []string{
-		"the node that leads the meta shard runs the first release: upgrade that node"}}
-}
-
-// orAtMetaLeader makes a call, and repeats it at the leader of the meta shard if the endpoint does not know it. During an
-// upgrade the leader may run the new release while the endpoint does not.
-func orAtMetaLeader(ctx context.Context, a *admin.Client, call func(*admin.Client) (*sharddv1.ClusterVersionResponse, error)) (
-	*sharddv1.ClusterVersionResponse, error) {
-	v, err := call(a)
-	if !errors.Is(err, admin.ErrUnsupported) {
-		return v, err
-	}
-	nodes, _ := a.ListNodes(ctx) // without them the first error stands
-	if at := slices.IndexFunc(nodes, (*sharddv1.NodeInfo).GetMetaLeader); at >= 0 {
-		if v, lerr := call(a.At(nodes[at].GetAddress())); !errors.Is(lerr, admin.ErrUnreachable) {
-			return v, lerr
-		}
-	}
-	return nil, err
-}
-
 func setPaused(o *env.Conn, paused bool) func(*cobra.Command, []string) error {
 	return runVersion(o, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
-		return setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Paused: &paused})
+		return a.SetClusterVersion(ctx, &sharddv1.SetClusterVersionRequest{Paused: &paused})
 	})
-}
-
-func setVersion(ctx context.Context, a *admin.Client, req *sharddv1.SetClusterVersionRequest) (
-	*sharddv1.ClusterVersionResponse, error) {
-	v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.SetClusterVersion(ctx, req) })
-	if !errors.Is(err, admin.ErrUnsupported) {
-		return v, err
-	}
-	next := "Upgrade all nodes first. `shardctl nodes list` shows which nodes support only version 1."
-	if req.GetPaused() {
-		next = "The settle time has not started yet. Upgrade one node, run `shardctl shards transfer-leader s1 --to NODE` for that " +
-			"node, and then pause."
-	}
-	return nil, cli.Fail(cli.ExitConflict, next, "the node that leads the meta shard runs the first release, which does not "+
-		"support cluster versions")
 }
 
 // finalize asks for the next version and waits until the cluster is there.
 func finalize(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
-	v, err := setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Finalize: true})
+	v, err := a.SetClusterVersion(ctx, &sharddv1.SetClusterVersionRequest{Finalize: true})
 	for err == nil && v.GetAccepted() > v.GetCluster() {
 		if !ctxutil.Sleep(ctx, 200*time.Millisecond) {
 			return nil, cli.Fail(cli.ExitTimeout, "The upgrade continues in the background. `shardctl upgrade status` shows the progress.",
@@ -177,7 +129,7 @@ func nextVersion(v *sharddv1.ClusterVersionResponse) string {
 
 // supportedVersions returns the range of cluster versions that a node supports.
 func supportedVersions(v *sharddv1.Versions) string {
-	least, greatest := max(v.GetLeast(), 1), max(v.GetGreatest(), 1)
+	least, greatest := v.GetLeast(), v.GetGreatest()
 	if least == greatest {
 		return fmt.Sprint(least)
 	}

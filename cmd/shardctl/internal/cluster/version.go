@@ -35,7 +35,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 						}
 						servers[e], supported[e] = st.GetVersion(), render.ToVersionsJSON(st.GetVersions())
 						if st.GetClusterId() != "" {
-							cluster = max(cluster, st.GetVersions().GetCluster(), 1)
+							cluster = max(cluster, st.GetVersions().GetCluster())
 						}
 					}
 					if len(servers) == 0 {
@@ -59,7 +59,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 	return c
 }
 
-// versionsLine returns "1; 127.0.0.1:7401 supports 1 to 2, 127.0.0.1:7402 supports 1".
+// versionsLine returns "7; 127.0.0.1:7401 supports 7 to 8, 127.0.0.1:7402 supports 8".
 func versionsLine(cluster uint32, endpoints []string, supported map[string]render.VersionsJSON) string {
 	var each []string
 	for _, e := range endpoints {

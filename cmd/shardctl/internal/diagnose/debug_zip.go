@@ -190,10 +190,6 @@ func (b *bundle) addNode(ctx context.Context, dir string, n *doctor.Node, at *ad
 	if n.ID != 0 {
 		b.ask(ctx, dir+"liveness.json", func(ctx context.Context) (any, error) { return itself.Liveness(ctx) })
 	}
-	if n.Report == nil {
-		b.lack(dir, "the node runs an older release, which does not report its settings, metrics, goroutines or log")
-		return
-	}
 	b.redact(n.Report)
 	b.add(dir+"node.json", n.Report)
 	b.ask(ctx, dir+"metrics.txt", func(ctx context.Context) (any, error) {

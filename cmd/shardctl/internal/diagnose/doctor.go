@@ -226,9 +226,7 @@ func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, err
 		s.endpoint[n] = o.Endpoints[i]
 		if n.ID != 0 {
 			members[n.ID] = n
-			if n.Report != nil {
-				relay = cmp.Or(relay, n)
-			}
+			relay = cmp.Or(relay, n)
 		}
 	}
 	for _, n := range listed {
@@ -266,15 +264,11 @@ func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, err
 // surveyEndpoint queries the node at an address. The node has an id only if it has answered.
 func surveyEndpoint(ctx context.Context, a *admin.Client, address string) (*doctor.Node, error) {
 	r, err := a.At(address).Diagnose(ctx, 0)
-	st := r.GetStatus()
-	if errors.Is(err, admin.ErrUnsupported) {
-		st, err = a.At(address).NodeStatus(ctx)
-	}
 	if err != nil {
 		return &doctor.Node{Address: address, Error: cause(err)}, err
 	}
-	n := &doctor.Node{ID: st.GetNodeId(), Address: st.GetAddress()}
-	takeReport(n, st, r)
+	n := &doctor.Node{ID: r.GetStatus().GetNodeId(), Address: r.GetStatus().GetAddress()}
+	takeReport(n, r)
 	return n, nil
 }
 
@@ -289,15 +283,15 @@ func surveyMember(ctx context.Context, a, direct *admin.Client, n *doctor.Node, 
 		}
 	}
 	r, err := a.At(cmp.Or(n.Relay, n.Address)).Diagnose(ctx, n.ID)
-	if err == nil {
-		takeReport(n, r.GetStatus(), r)
-	} else if !errors.Is(err, admin.ErrUnsupported) {
+	if err != nil {
 		n.Error = cause(err)
+		return
 	}
+	takeReport(n, r)
 }
 
-func takeReport(n *doctor.Node, st *sharddv1.NodeStatusResponse, r *sharddv1.DiagnoseResponse) {
-	n.Name, n.Version, n.Report = st.GetName(), st.GetVersion(), r
+func takeReport(n *doctor.Node, r *sharddv1.DiagnoseResponse) {
+	n.Name, n.Version, n.Report = r.GetStatus().GetName(), r.GetStatus().GetVersion(), r
 	for _, p := range r.GetPeers() {
 		if why, ok := strings.CutPrefix(p.GetError(), verdict.NoNewConnection); ok {
 			p.Error = verdict.NoNewConnection + env.DialReason(why)

@@ -3,7 +3,6 @@ package diagnose
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -104,9 +103,7 @@ The driver remembers only its latest decisions. With --full, the output includes
 				}
 				var locks *sharddv1.ListLocksResponse
 				if s.locks != nil {
-					if locks, err = a.ListLocks(ctx, s.locks); errors.Is(err, admin.ErrUnsupported) {
-						err = nil // a cluster with such a node has no locks
-					}
+					locks, err = a.ListLocks(ctx, s.locks)
 				}
 				out := map[string]any{"subject": s.name, "summary": r.GetSummary(),
 					"now": render.ListOf(r.GetNow(), toDecisionJSON), "past": render.ListOf(r.GetPast(), toDecisionJSON)}
@@ -288,7 +285,7 @@ func checksOfWrites(checks []verdict.Check) []verdict.Check {
 			out = append(out, k)
 		case k.Name == "answers" && !slices.ContainsFunc(checks, ofNode):
 			out = append(out, verdict.Check{Where: k.Where, NodeName: k.NodeName, Name: "admission", OK: true,
-				Detail: "no information: the node is starting, or runs an older release that does not throttle writes"})
+				Detail: "no information: the node is starting"})
 		}
 	}
 	return out

@@ -54,8 +54,8 @@ func newJobsList(o *env.Conn) *cobra.Command {
 	return c
 }
 
-// askedBy returns who started a job. If no name was recorded, it returns "user" or "driver". Releases without a driver recorded
-// neither, and all their jobs came from users.
+// askedBy returns who started a job. If no name was recorded, it returns "user" or "driver". A stored job that has
+// neither came from a user.
 func askedBy(s *sharddv1.JobSpec) string {
 	return cli.Cut(cmp.Or(s.GetAskedBy(), s.GetOrigin(), "user"), 40)
 }

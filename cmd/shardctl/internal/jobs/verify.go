@@ -9,7 +9,7 @@ import (
 
 // verifyResult returns the error for a verification that has findings.
 func verifyResult(job string, findings []string) error {
-	// A meta leader of an older release also lists the replicas and shards that it could not compare.
+	// The stored jobs of early releases also list the replicas and shards that could not be compared.
 	notCompared := regexp.MustCompile(`^s\d+(: replica \S+ on \S+ cannot| could not) be compared: `)
 	differences := slices.DeleteFunc(slices.Clone(findings), notCompared.MatchString)
 	if len(differences) == 0 {

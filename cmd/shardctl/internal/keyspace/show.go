@@ -1,7 +1,6 @@
 package keyspace
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"strconv"
@@ -38,7 +37,7 @@ func toJSON(k info) keyspaceJSON {
 	return keyspaceJSON{
 		Name: k.Name, State: k.State, Problem: k.Problem, Prefix: k.Prefix, Revision: k.Revision, CompactedRevision: k.CompactedRevision,
 		Bytes: k.Bytes, QuotaBytes: k.QuotaBytes, HistoryAgeMS: k.HistoryAgeMs, Sequencer: sequencerText(k),
-		MaxTxnOps: maxTxnOps(k), MaxRequestBytes: maxRequestBytes(k),
+		MaxTxnOps: k.MaxTxnOps, MaxRequestBytes: k.MaxRequestBytes,
 	}
 }
 
@@ -52,14 +51,8 @@ func ageText(k info) string {
 	return render.Either(k.HistoryAgeMs == 0, "none", render.Duration(render.Millis(uint64(k.HistoryAgeMs))))
 }
 
-// A node of an older release reports no limits on requests, and applies the defaults.
-func maxTxnOps(k info) int64 { return cmp.Or(k.MaxTxnOps, base.KeyspaceDefaultTxnOps) }
-func maxRequestBytes(k info) int64 {
-	return cmp.Or(k.MaxRequestBytes, base.KeyspaceDefaultRequestBytes)
-}
-
 func requestsText(k info) string {
-	return fmt.Sprintf("up to %s and %s", cli.Bytes(uint64(maxRequestBytes(k))), base.Count(maxTxnOps(k), "operation"))
+	return fmt.Sprintf("up to %s and %s", cli.Bytes(uint64(k.MaxRequestBytes)), base.Count(k.MaxTxnOps, "operation"))
 }
 
 func sizeText(k info) string {

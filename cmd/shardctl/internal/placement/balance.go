@@ -3,7 +3,6 @@ package placement
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -211,9 +210,6 @@ func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest, 
 		r, err := a.SetBalance(ctx, req)
 		if err != nil {
 			return err
-		}
-		if req.GetResetSplitBytes() && r.GetLimits().GetSplitBytesReason() == "" {
-			return errors.New("split-bytes is unchanged, because the meta shard's leader runs an older release: upgrade all nodes first")
 		}
 		out := map[string]any{"paused": append([]string{}, r.GetPaused()...), "limits": toLimitsJSON(r.GetLimits())}
 		return render.Print(c, o.JSON(), out, nil, text(r))

@@ -166,13 +166,10 @@ func readLimits(sets []string) (*sharddv1.BalanceLimits, error) {
 }
 
 func limitTable(r *sharddv1.SetBalanceResponse) string {
-	text := render.Columns[balanceLimit]{
+	table := render.Columns[balanceLimit]{
 		{Header: "LIMIT", Value: func(l balanceLimit) string { return l.name }},
 		{Header: "VALUE", Value: func(l balanceLimit) string { return l.show(r.GetLimits()) }},
 		{Header: "", Value: func(l balanceLimit) string { return l.means }},
 	}.Text(balanceLimits())
-	if why := r.GetLimits().GetSplitBytesReason(); why != "" { // an older release gives no reason
-		text += "\nsplit-bytes: " + render.Printable(why) + "\n"
-	}
-	return text
+	return table + "\nsplit-bytes: " + render.Printable(r.GetLimits().GetSplitBytesReason()) + "\n"
 }

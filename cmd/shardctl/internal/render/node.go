@@ -169,5 +169,5 @@ type VersionsJSON struct {
 }
 
 func ToVersionsJSON(v *sharddv1.Versions) VersionsJSON {
-	return VersionsJSON{max(v.GetLeast(), 1), max(v.GetGreatest(), 1), max(v.GetAccepted(), 1)}
+	return VersionsJSON{v.GetLeast(), v.GetGreatest(), v.GetAccepted()}
 }

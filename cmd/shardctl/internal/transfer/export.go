@@ -136,7 +136,7 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 	asJSON := o.Output == "json" && name != "-" // without a file, standard output has the rows
 	source := rowSource{
 		prefix: []byte(f.prefix), after: last, noSnapshot: f.noSnapshot, quiet: asJSON, parallel: f.parallel,
-		tolerates: func(err error) bool { return !f.requireSnapshot && lacksSnapshot(err) },
+		fallsBack: !f.requireSnapshot,
 	}
 	if !f.requireSnapshot {
 		source.openLimit = min(o.Timeout/2, snapshotWait)

@@ -98,11 +98,7 @@ func (f *etcdExport) check(ctx context.Context, db *client.DB, cluster *etcd.Cli
 
 // rows yields the rows to export, and notes whether they come from a consistent snapshot.
 func (f *etcdExport) rows(ctx context.Context, db *client.DB, done *rowProgress) iter.Seq2[client.Row, error] {
-	return rowSource{
-		prefix: []byte(f.prefix), after: f.after, noSnapshot: f.noSnapshot, quiet: f.asJSON, parallel: 1,
-		// The way back to etcd has to be open to a cluster that is not upgraded.
-		tolerates: func(err error) bool { return errors.Is(err, client.ErrInvalid) },
-	}.rows(ctx, db, done)
+	return rowSource{prefix: []byte(f.prefix), after: f.after, noSnapshot: f.noSnapshot, parallel: 1}.rows(ctx, db, done)
 }
 
 func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w *etcd.Writer) error {

@@ -22,8 +22,8 @@ type rowSource struct {
 	noSnapshot bool
 	// openLimit bounds the wait for the snapshot. 0: the client's timeout.
 	openLimit time.Duration
-	// tolerates reports whether the export goes on page by page after this error of its snapshot.
-	tolerates func(error) bool
+	// fallsBack makes the export go on page by page if the cluster cannot give or keep the snapshot.
+	fallsBack bool
 	quiet     bool // no warning then
 	parallel  int  // shards that are read at the same time without a snapshot
 }
@@ -49,17 +49,11 @@ func (s rowSource) rows(ctx context.Context, db *client.DB, done *rowProgress) i
 			}
 			return nil
 		}
-		pages := func(opts ...client.ScanOption) error {
-			return scan(func(r *client.Range) iter.Seq2[client.Row, error] {
-				return r.Scan(ctx, append(opts, client.Prefetch(), client.Parallel(s.parallel))...)
-			})
-		}
-
 		var err error
 		if !s.noSnapshot {
 			err = scan(func(r *client.Range) iter.Seq2[client.Row, error] { return s.snapshotRows(ctx, db, r) })
 		}
-		if err != nil && ctx.Err() == nil && s.tolerates(err) {
+		if err != nil && ctx.Err() == nil && s.fallsBack && lacksSnapshot(err) {
 			*done.oneMoment, s.noSnapshot = false, true
 			if !s.quiet {
 				done.on = nil // it would draw over the line
@@ -68,10 +62,9 @@ func (s rowSource) rows(ctx context.Context, db *client.DB, done *rowProgress) i
 			}
 		}
 		if s.noSnapshot {
-			err = pages(client.WithExpiry())
-			if errors.Is(err, client.ErrInvalid) { // from a node of the first release; while there is one, no row expires
-				err = pages()
-			}
+			err = scan(func(r *client.Range) iter.Seq2[client.Row, error] {
+				return r.Scan(ctx, client.WithExpiry(), client.Prefetch(), client.Parallel(s.parallel))
+			})
 		}
 		if err != nil {
 			yield(client.Row{}, err)
@@ -100,8 +93,7 @@ func (s rowSource) snapshotRows(ctx context.Context, db *client.DB, r *client.Ra
 
 // lacksSnapshot reports whether an error says that the cluster has no snapshot to offer, although ordinary scans may work.
 func lacksSnapshot(err error) bool {
-	return errors.Is(err, client.ErrSnapshotLost) || errors.Is(err, client.ErrOverloaded) || errors.Is(err, client.ErrUnavailable) ||
-		errors.Is(err, client.ErrInvalid)
+	return errors.Is(err, client.ErrSnapshotLost) || errors.Is(err, client.ErrOverloaded) || errors.Is(err, client.ErrUnavailable)
 }
 
 const skipKeyspacesUsage = "export the ordinary rows although the range also contains keyspaces"

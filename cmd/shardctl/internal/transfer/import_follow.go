@@ -16,7 +16,6 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/etcd"
 )
@@ -107,15 +106,7 @@ func (im *followedImport) run(ctx context.Context, o *env.Conn, name string) err
 }
 
 // findImport reads the state of an earlier run, if there is one.
-func (im *followedImport) findImport(ctx context.Context) error {
-	v, err := im.admin.ClusterVersion(ctx)
-	if err != nil {
-		return err
-	}
-	if v.Cluster < uint32(clusterversion.V7) {
-		return cli.Fail(cli.ExitConflict, "Upgrade all nodes, and see `shardctl upgrade status`. Or stop etcd's writers, and import without "+
-			"--follow.", "following an etcd needs cluster version %s, but the cluster is at version %d", clusterversion.V7, v.Cluster)
-	}
+func (im *followedImport) findImport(ctx context.Context) (err error) {
 	im.state, err = im.admin.DescribeKeyspaceImport(ctx, im.keyspace)
 	switch {
 	case errors.Is(err, admin.ErrNotFound) && im.finish:

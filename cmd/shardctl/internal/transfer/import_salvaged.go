@@ -70,7 +70,7 @@ func (f *fileKeyspaces) lookUp(ctx context.Context, name string) (*fileKeyspace,
 		ctx, cancel := context.WithTimeout(ctx, f.timeout)
 		defer cancel()
 		switch resp, err := f.admin.DescribeKeyspace(ctx, name); {
-		case errors.Is(err, admin.ErrDenied), errors.Is(err, admin.ErrUnsupported):
+		case errors.Is(err, admin.ErrDenied):
 			k.refused = err
 		case errors.Is(err, admin.ErrNotFound):
 		case err != nil:
