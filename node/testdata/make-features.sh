@@ -46,7 +46,7 @@ write() { # write NAME: one row of each kind
 for cert in ca "node 1" "node 2" "node 3" "client ops"; do "$bin/shardctl" certs $cert >/dev/null; done
 start
 ctl init "$(addr 1)" "$(addr 2)" "$(addr 3)" --split m
-ctl health --wait 60s
+ctl health --wait
 cat >access.yaml <<'END'
 principals:
   - name: ops
@@ -80,7 +80,7 @@ stop TERM
 
 # What is written from here on is only in the write-ahead log.
 start
-ctl health --wait 60s
+ctl health --wait
 ctl put a/shop/12 "overwritten in the log"
 ctl del a/shop/13
 write wal

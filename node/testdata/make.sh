@@ -20,7 +20,7 @@ for n in 1 2 3; do start "$n"; done
 for n in 1 2 3; do until "$bin/shardctl" --endpoints "$(addr "$n")" version >/dev/null 2>&1; do sleep 0.1; done; done
 ctl init "$(addr 1)" "$(addr 2)" "$(addr 3)" --split k020 --split k040 --split k060 >/dev/null
 start 4 --join "$(addr 1)"
-ctl health --wait 60s >/dev/null
+ctl health --wait >/dev/null
 
 # Small values, large ones that are kept apart from their keys, overwritten and deleted rows, odd keys.
 put() { ctl put "$@" >/dev/null; }
@@ -46,9 +46,9 @@ put k010 "after the merge"; put k050 "after the move"
 ctl balance limits --set split-bytes=300MiB --set down-after=7m >/dev/null
 ctl balance pause hot >/dev/null
 printf 'rules:\n  - name: archive\n    prefix: k07\n    replicas: 3\n' >"$work/zones.yaml"
-ctl zones apply -f "$work/zones.yaml" --yes >/dev/null
+ctl zones apply "$work/zones.yaml" --yes >/dev/null
 ctl verify >/dev/null
-ctl health --wait 60s >/dev/null
+ctl health --wait >/dev/null
 
 ctl scan -o json >"$out/rows.jsonl"
 # One node dies, the others stop: logs to be replayed, and logs that were closed.
