@@ -60,7 +60,7 @@ func (m *member) wireAdmin() {
 		},
 		Nodes: admin.Nodes{
 			Dir: m.dir, Meta: m.meta, Roster: m.roster, DryRun: dryRun, Jobs: m.jobs, Policy: m.rules, View: m.plan,
-			PlanNow: m.planNow, Snapshots: m.snapshots, Gate: m.gate, Logger: m.log,
+			PlanNow: m.planNow, Snapshots: m.snapshots, Logger: m.log,
 		},
 		Shards: admin.Shards{
 			Dir: m.dir, Meta: m.meta, View: m.plan, Routes: m.routes, Ops: m.shards,
@@ -68,7 +68,7 @@ func (m *member) wireAdmin() {
 		},
 		Load:   admin.Load{Meta: m.meta, Roster: m.roster, View: m.plan, Ops: m.shards, Clock: m.clock},
 		Events: admin.Events{Log: m.events},
-		Jobs:   admin.Jobs{Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Gate: m.gate, Logger: m.log},
+		Jobs:   admin.Jobs{Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Logger: m.log},
 		Balance: admin.Balance{
 			Receiver: m.receiver, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, Policy: m.rules, View: m.plan, Driver: m.driver,
 			Snapshots: m.snapshots, Peers: m.peers, Logger: m.log,

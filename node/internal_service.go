@@ -48,8 +48,8 @@ func (n *Node) internalService() *grpc.ServiceDesc {
 	return n.servedByMember(pb.InternalService_ServiceDesc, func(m *member) any { return &m.internal }, early, n.checkCluster)
 }
 
-// checkCluster rejects a request that is meant for another cluster. Older releases name the cluster only in the request, and
-// not in the metadata that transport.Doorman checks.
+// checkCluster rejects a request that is meant for another cluster. A call to an address, as during init, names the cluster only
+// in the request, and not in the metadata that transport.Doorman checks.
 func (n *Node) checkCluster(req any) error {
 	named, ok := req.(interface{ GetClusterId() []byte })
 	if !ok {

@@ -19,8 +19,10 @@ func newReporter(m *member) *report.Reporter {
 		Receive: m.receiver.Report, Describe: m.describeNode, Reports: m.n.metrics.reports, Clock: m.clock, Logger: m.log,
 		Contacts: m.reachability.Contacts, LearnLabels: m.routes.LearnLabels, Witnessed: m.n.rollback.Witnessed,
 		OnResponse: func(resp *pb.ReportResponse) error {
-			if err := m.upgrader.Learn(resp.Versions); err != nil {
-				return err
+			if !resp.NotLeader {
+				if err := m.upgrader.Learn(resp.Versions); err != nil {
+					return err
+				}
 			}
 			m.n.auth.Receive(resp.Access)
 			return nil

@@ -7,7 +7,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/snapshotter"
@@ -36,7 +35,7 @@ func (s snapshotSender) Send(r shard.SnapshotRequest) {
 func (m *member) delegatesSnapshots() bool {
 	labels := m.n.cfg.Labels
 	located := labels["zone"] != "" || labels["region"] != ""
-	return located && m.gate.Allows(clusterversion.V6) && len(m.peers.Others()) >= 3
+	return located && len(m.peers.Others()) >= 3
 }
 
 // labelsTimeout is how long a Raft snapshot waits for the meta shard, which may itself need that snapshot (L3).

@@ -198,7 +198,7 @@ func (m *member) newLiveness() (*membership.Liveness, error) {
 		promise = 0
 	}
 	return membership.NewLiveness(membership.LivenessConfig{
-		Self: m.peers.Self, Engine: n.eng, Gate: m.gate, Promise: promise, ClockMargin: s.ClockMargin,
+		Self: m.peers.Self, Engine: n.eng, Promise: promise, ClockMargin: s.ClockMargin,
 		DiskHealthy: func() bool { return n.eng.SyncAge() <= health.SyncLimit },
 		Clock:       m.clock, Logger: m.log, Registerer: n.reg,
 	})
@@ -224,7 +224,7 @@ func (m *member) wireJobs() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
-		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
+		SnapshotSendBytes: s.SnapshotSendBytes,
 	})
 	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Marks) }
 	m.rules.MetaRoom = func(cfg plan.Config) control.MetaRoom { return m.plan.MetaRoom(m.meta.Desc(), cfg) }
@@ -251,7 +251,7 @@ func (m *member) wireMembership() {
 	})
 	m.recoverer = recovery.New(recovery.Config{
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
-		MetaKV: cluster.MetaKV{Router: m.router}, Gate: m.gate,
+		MetaKV:     cluster.MetaKV{Router: m.router},
 		CancelJobs: m.roster.CancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
 		OnDone: func(lost []base.StoreID) { m.addEvent(eventlog.Recovered(lost)) },
 	})

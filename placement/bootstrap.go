@@ -74,7 +74,7 @@ func NewBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) 
 //	u8 version | u32 length | cluster record | u32 nodes | nodes x { u32 length | node record }
 //	u32 splits | splits x text | u32 cluster version iff layout 2
 //
-// Layout 1, which the first release reads, stands for the first cluster version.
+// Layout 1 stands for the first cluster version.
 func (f *Bootstrap) Append(buf []byte) []byte {
 	sized := func(app func([]byte) []byte) {
 		at := len(buf)

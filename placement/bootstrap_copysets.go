@@ -19,7 +19,8 @@ type firstPlacer struct {
 	replicas, leaders map[base.StoreID]int
 }
 
-// newFirstPlacer returns nil if the cluster has too few nodes for copysets, or a node of a release that does not know them.
+// newFirstPlacer returns nil if the cluster has too few nodes for copysets. It also does so for a stored record from before
+// copysets, because some of that cluster's shards may exist already.
 func newFirstPlacer(f *Bootstrap) *firstPlacer {
 	if f.Version < clusterversion.V4 {
 		return nil

@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -128,8 +129,11 @@ func (d *Directory) RegisterNode(ctx context.Context, n Node) error {
 
 // Join gives a new node an id and a record. The same nonce always gets the same id, so a node may repeat the call
 // until it gets an answer. The nonce has 8 to 64 random bytes.
-func (d *Directory) Join(ctx context.Context, nonce []byte, n Node) (base.StoreID, error) {
-	return d.join(ctx, nonce, n, func() ([]wire.Sub, error) { return nil, nil }, d.nextNumber(ctx))
+//
+// ErrInvalid means that the node does not support the cluster's version. If the version rises at the same time, either the node
+// sees the new version here, or the writer of the version sees the node.
+func (d *Directory) Join(ctx context.Context, nonce []byte, n Node, speaks clusterversion.Range) (base.StoreID, error) {
+	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, speaks), d.nextNumber(ctx))
 }
 
 // nextNumber gives a node the next id.

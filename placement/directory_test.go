@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/seeds"
 )
 
@@ -63,7 +64,7 @@ func TestRepeatedJoinGetsTheSameID(t *testing.T) {
 	ids := map[string]base.StoreID{}
 	for range 50 {
 		for _, nonce := range []string{"nonce-of-a", "nonce-of-b"} {
-			id, err := NewDirectory(kv).Join(t.Context(), []byte(nonce), Node{Address: nonce + ":1"})
+			id, err := NewDirectory(kv).Join(t.Context(), []byte(nonce), Node{Address: nonce + ":1"}, clusterversion.Own)
 			if errors.Is(err, errUnknown) {
 				continue
 			}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/shardd/shardd/internal/base"
 )
@@ -69,43 +68,5 @@ func TestIndexReportsDescriptorsThatItCouldNotTake(t *testing.T) {
 	cancel()
 	if err := d.PutDescriptors(ctx, nil, nil); err != nil {
 		t.Errorf("nothing to put: %v", err)
-	}
-}
-
-func TestViewForgetsRemovedReplicas(t *testing.T) {
-	clk := &manualClock{now: time.Hour}
-	v := NewStoreReports(clk)
-	_, shards := sampleBootstrap(t).Descriptors()
-	old := shards[0]
-	now := old.Clone()
-	now.Epoch.ConfVer++
-	add := func(r *Report) {
-		t.Helper()
-		r.Node.Incarnation, r.Node.Address = 1, "x:1"
-		if want, err := v.Add(r); want || err != nil {
-			t.Fatalf("want full %v, %v", want, err)
-		}
-	}
-	add(&Report{Node: Node{ID: 1}, Full: true, States: []ReplicaState{{Desc: old}, {Desc: shards[1]}}})
-	add(&Report{Node: Node{ID: 2}, Full: true, States: []ReplicaState{{Desc: now}}, FreeBytes: 7, Level: "low",
-		Unhealthy: "engine: slow"})
-	if d, ok := v.Descriptor(old.Shard); !ok || d != now {
-		t.Errorf("newest descriptor is %v %v", d, ok)
-	}
-	if st := v.Shard(old); st.Live != 2 {
-		t.Errorf("live %d, want 2", st.Live)
-	}
-	add(&Report{Node: Node{ID: 1}, Removed: []base.ShardID{old.Shard}})
-	if st := v.Shard(old); st.Live != 1 {
-		t.Errorf("live %d after one has gone, want 1", st.Live)
-	}
-	if _, ok := v.Descriptor(shards[1].Shard); !ok {
-		t.Error("another replica of the store has gone too")
-	}
-	if st := v.Stores()[2]; st.FreeBytes != 7 || st.Level != "low" || st.Unhealthy != "engine: slow" {
-		t.Errorf("store is %+v", st)
-	}
-	if _, ok := v.Descriptor(9999); ok {
-		t.Error("a shard that nobody has reported")
 	}
 }

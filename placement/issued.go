@@ -9,7 +9,6 @@ import (
 
 // A node whose certificates name its pod has a record with a time, in Unix seconds: u8 version | u64 time. For a member, that is when
 // its newest known certificate was issued. For a removed node, the certificates of its pod that were issued until then are shut out.
-// The record needs cluster version 7, as such certificates do.
 
 func issuedKey(id base.StoreID) []byte { return idKey(id, tagIssued) }
 

@@ -124,8 +124,7 @@ type JobSpec struct {
 	// Origin says who asked for the job. Reason says why the driver did, or warns about a person's choice of nodes.
 	Origin Origin
 	Reason string
-	// Asker names the person, program, node or host that asked for the job. It is recorded from clusterversion.V2 on, and
-	// empty for jobs of the driver.
+	// Asker names the person, program, node or host that asked for the job. It is empty for jobs of the driver.
 	Asker string
 }
 
@@ -233,8 +232,7 @@ const (
 	maxKeyBytes = 512 << 10
 )
 
-// Layout versions of a job record. Version 1 ended with the findings. Jobs without an asker are still written in version 2:
-// the release before reads them.
+// Layout versions of a job record. Version 1 ended with the findings. Version 2 has no asker.
 const (
 	jobVersion  = 3
 	jobVersion2 = 2

@@ -9,8 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// The name of a node is a record of its own: u8 version | text name. Older releases refuse a node record with more fields,
-// and never read this span. Nothing is decided by a name, so it need not wait for a version of the cluster.
+// The name of a node is a record of its own: u8 version | text name. Nothing is decided by a name.
 
 func nameKey(id base.StoreID) []byte { return idKey(id, tagName) }
 

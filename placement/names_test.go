@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestANameLeavesTheNodeRecordAsOlderReleasesReadIt(t *testing.T) {
+func TestANameIsARecordOfItsOwn(t *testing.T) {
 	ctx, kv := t.Context(), newMemKV(sampleBootstrap(t).Contents()...)
 	d, n := NewDirectory(kv), Node{ID: 1, Incarnation: 5, Address: "a:1"}
 	if err := errors.Join(d.RegisterNode(ctx, n), d.SetNodeName(ctx, 1, 5, "db-1")); err != nil {

@@ -41,7 +41,7 @@ func (e *NumberError) Error() string {
 // Unwrap returns ErrStale.
 func (e *NumberError) Unwrap() error { return ErrStale }
 
-// JoinAs is JoinSpeaking for a node that brings its number, n.ID. A *NumberError says that it cannot have it.
+// JoinAs is Join for a node that brings its number, n.ID. A *NumberError says that it cannot have it.
 func (d *Directory) JoinAs(ctx context.Context, nonce []byte, n Node, speaks clusterversion.Range) (base.StoreID, error) {
 	if n.ID == 0 || n.ID > maxNumber {
 		return 0, fmt.Errorf("cannot join as node %d: the id must be 1 to %d: %w", uint64(n.ID), uint64(maxNumber), ErrInvalid)

@@ -32,7 +32,7 @@ func TestNodesBringTheirNumbersInAnyOrder(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if id, err := d.Join(t.Context(), []byte("without a certificate"), Node{Address: "x:1"}); err != nil || id != 13 {
+	if id, err := d.Join(t.Context(), []byte("without a certificate"), Node{Address: "x:1"}, clusterversion.Own); err != nil || id != 13 {
 		t.Errorf("the next one got %s, %v", id, err)
 	}
 	for _, id := range []base.StoreID{1, 6, 9, 13} {
@@ -83,7 +83,7 @@ func TestNoNumberIsGivenTwiceUnderRacesAndLostAnswers(t *testing.T) {
 			var id base.StoreID
 			var err error
 			if want == 0 {
-				id, err = d.Join(t.Context(), nonce, Node{Address: addr})
+				id, err = d.Join(t.Context(), nonce, Node{Address: addr}, clusterversion.Own)
 			} else {
 				id, err = d.JoinAs(t.Context(), nonce, Node{ID: want, Address: addr}, clusterversion.Own)
 			}

@@ -10,7 +10,6 @@ import (
 
 // A retired node is one that the cluster no longer waits for, but still accepts. Its mark is a record of its own:
 // u8 version | u64 incarnation. The mark applies only to that incarnation, so it lapses when the node registers after a restart.
-// That also holds under a meta leader of an older release, which never reads this span.
 
 func retiredKey(id base.StoreID) []byte { return idKey(id, tagRetired) }
 

@@ -324,22 +324,14 @@ func (d *Directory) UpdateVersions(ctx context.Context, change func(*Versions) e
 	return out, err
 }
 
-// JoinSpeaking is Join for a node that supports a range of versions. ErrInvalid means that the cluster's version is
-// not among them. If the version rises at the same time, either the node sees the new version here, or the writer of
-// the version sees the node.
-func (d *Directory) JoinSpeaking(ctx context.Context, nonce []byte, n Node, speaks clusterversion.Range) (
-	base.StoreID, error) {
-	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, speaks), d.nextNumber(ctx))
-}
-
-// versionCondition has a node that does not support the cluster's version not join.
+// versionCondition keeps a node out that does not support the cluster's version. The meta leader may not have raised an old record yet.
 func (d *Directory) versionCondition(ctx context.Context, addr string, speaks clusterversion.Range) func() ([]wire.Sub, error) {
 	return func() ([]wire.Sub, error) {
 		v, ver, err := d.versions(ctx)
 		if err != nil {
 			return nil, err
 		}
-		if err := speaks.Check("the node at "+addr, v.Accepted); err != nil {
+		if err := speaks.Check("the node at "+addr, max(v.Accepted, clusterversion.Oldest)); err != nil {
 			return nil, fmt.Errorf("%w: %w", err, ErrInvalid)
 		}
 		return []wire.Sub{checkVersion(versionKey(), ver)}, nil

@@ -52,7 +52,7 @@ func TestAReplicaWithMoreThanItsLeaderIsKeptAside(t *testing.T) {
 		why = st.Faulted
 		return st.KeptAside
 	})
-	if !strings.HasPrefix(why, "kept aside: ") || !strings.Contains(why, "has that entry in term") { // older releases match the prefix
+	if !strings.HasPrefix(why, "kept aside: ") || !strings.Contains(why, "has that entry in term") {
 		t.Errorf("it stopped with %q", why)
 	}
 	if st, _ := three.store.Status(7); st.LastIndex != before.LastIndex || st.Applied < before.Commit {

@@ -36,7 +36,7 @@ func (d *Doorman) check(ctx context.Context) (metadata.MD, error) {
 			meant, ok = " of cluster "+v, false
 		}
 	}
-	for _, v := range node { // older versions name only this, and mean a node that may be about to start
+	for _, v := range node { // a node without an id may be about to start
 		if self.Node != 0 && v != strconv.FormatUint(uint64(self.Node), 10) {
 			meant, ok = " n"+v+meant, false
 		}

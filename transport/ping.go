@@ -15,8 +15,6 @@ import (
 //	 0 u64 count | 8 u64 life   the tally of the sender (engine.Tally); zero if it has none
 //	16 u64                      when it was sent, in microseconds on a clock of the sender
 //	24 ...                      control lane: the sender's vitals; bulk lane: its lowest difference, and padding (vitals.go)
-//
-// Older releases end the body after the tally or send none, and ignore what follows it.
 const (
 	tallySize = 16
 	pingFixed = tallySize + 8
@@ -42,10 +40,11 @@ func (t *Transport) pinged(in *inbound, body []byte) {
 	if in.lane == controlLane {
 		in.pings.Add(1)
 	}
-	if len(body) >= pingFixed {
-		t.gauges.pinged(in, time.Duration(binary.BigEndian.Uint64(body[tallySize:]))*time.Microsecond, body[pingFixed:])
+	if len(body) < pingFixed {
+		return
 	}
-	if t.cfg.Told != nil && len(body) >= tallySize && binary.BigEndian.Uint64(body) != 0 {
+	t.gauges.pinged(in, time.Duration(binary.BigEndian.Uint64(body[tallySize:]))*time.Microsecond, body[pingFixed:])
+	if t.cfg.Told != nil && binary.BigEndian.Uint64(body) != 0 {
 		t.cfg.Told(in.peer.store, binary.BigEndian.Uint64(body), binary.BigEndian.Uint64(body[8:]))
 	}
 }

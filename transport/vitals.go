@@ -135,7 +135,7 @@ func (t *Transport) Reception(from base.StoreID) Reception {
 }
 
 // PingAge returns how long ago the last ping of a store's control lane would have arrived on an empty link. It returns 0 if that is
-// unknown, as for older releases.
+// unknown.
 func (t *Transport) PingAge(from base.StoreID) time.Duration {
 	_, process := t.Pings(from)
 	g := &t.gauges

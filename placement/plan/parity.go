@@ -18,9 +18,6 @@ import (
 //
 // The two steps cannot alternate, because both compare the same two placements by survives. A rule that can be met is always met,
 // even if it asks for four voters.
-//
-// Releases up to 0.5.0 take the removed voter for a missing one: their health check fails, and their driver copies the shard again. So
-// no voter is removed while the nodes run different releases, any of which may lead the meta shard next.
 
 // survives returns how many levels of the rule's spread can lose any one domain without the loss of a quorum. These are always the
 // narrowest levels, because a domain is a part of a wider one.
@@ -103,17 +100,11 @@ func (r *round) dropEvenVoter(sh *Shard) bool {
 			pick, pickFit, most = a, fit, levels
 		}
 	}
-	if pick == nil || r.v.mixesReleases() {
+	if pick == nil {
 		return false
 	}
 	r.remove(sh, pick.ID, Comply, "no node can take the next voter, and the shard survives the loss of a failure domain only without this one")
 	return true
-}
-
-// mixesReleases reports whether the nodes that could lead the meta shard, now or after a restart, run different releases.
-func (v *View) mixesReleases() bool {
-	first := slices.IndexFunc(v.order, (*Store).mustReport)
-	return slices.ContainsFunc(v.order, func(s *Store) bool { return s.mustReport() && s.Release != v.order[first].Release })
 }
 
 // CanTake reports whether a store could get a replica of a shard now, whatever the shard's rule says. It counts the reports since the last round.

@@ -147,8 +147,6 @@ func (s *script) stores(t *testing.T, d *datadriven.TestData) {
 				if v == "replicas" {
 					m.Drain = DrainReplicas
 				}
-			case "release":
-				m.Release = v
 			case "leaving":
 				m.Commission = Decommissioning
 			case "removed":

@@ -113,9 +113,6 @@ func (s *Shard) Listed() []Peer {
 	return s.Peers[:n]
 }
 
-// Strays returns the replicas that stores hold although the descriptor does not list them.
-func (s *Shard) Strays() []Peer { return s.Peers[len(s.Listed()):] }
-
 // On returns the peer on a store, also a stray, or nil.
 func (s *Shard) On(id base.StoreID) *Peer {
 	for i := range s.Peers {

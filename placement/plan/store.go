@@ -93,8 +93,6 @@ type Member struct {
 	Drain      Drain
 	// ReplacedBy is another member that responds at the address of this one, or 0. The store then counts as down at once.
 	ReplacedBy base.StoreID
-	// Release names the release that the node has last run. The planner only compares it with those of other nodes.
-	Release string
 }
 
 // Store is one store of the view. Other packages may only read it.

@@ -190,7 +190,7 @@ func (v *View) SetMember(m Member, now time.Duration) {
 	if !s.Listed || !sameLabels {
 		v.labelRevision++
 	}
-	same := s.Listed && s.Commission == m.Commission && s.Drain == m.Drain && s.Release == m.Release && sameLabels
+	same := s.Listed && s.Commission == m.Commission && s.Drain == m.Drain && sameLabels
 	if sameLabels && s.Labels != nil {
 		m.Labels = s.Labels // rules cache their results by the map of labels
 	} else if m.Labels = maps.Clone(m.Labels); m.Labels == nil {

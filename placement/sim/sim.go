@@ -45,8 +45,6 @@ type Options struct {
 	GrowSplitSize bool
 	// NoDigests makes stores send no digests. That saves the memory for their last reports.
 	NoDigests bool
-	// Stopwatch is the clock with which TimedStep measures the planner. The default is the wall clock.
-	Stopwatch func() time.Duration
 	// Log is called with a line for each event. It may be nil.
 	Log func(line string)
 }
@@ -56,10 +54,6 @@ func (o Options) withDefaults() Options {
 	o.Bandwidth = cmp.Or(o.Bandwidth, 32<<20)
 	o.SnapshotDelay = cmp.Or(o.SnapshotDelay, time.Second)
 	o.Election = cmp.Or(o.Election, 3*time.Second)
-	if o.Stopwatch == nil {
-		began := time.Now()
-		o.Stopwatch = func() time.Duration { return time.Since(began) }
-	}
 	return o
 }
 
@@ -80,7 +74,6 @@ type Cluster struct {
 	planner *plan.Planner
 	sizes   plan.Growth
 	last    *plan.Round
-	took    time.Duration // by the last round, by the stopwatch
 	// driverStarts is when the present driver starts. Until then nobody receives the reports.
 	driverStarts time.Duration
 
@@ -216,14 +209,13 @@ func (c *Cluster) Round() {
 	for i, r := range c.running {
 		ops[i] = &r.op
 	}
-	began := c.opt.Stopwatch()
 	if c.opt.GrowSplitSize {
 		c.sizes.Observe(c.view, c.now)
 		c.cfg.SplitBytes, c.cfg.MergeBytes = c.sizes.Sizes()
 	}
 	round := c.planner.Round(c.view, c.cfg, c.now, ops)
 	c.sizes.Settle(round)
-	c.last, c.took = round, c.opt.Stopwatch()-began
+	c.last = round
 	c.stats.Rounds++
 	c.stats.Quiet++
 	for _, op := range round.Ops {
@@ -245,11 +237,4 @@ func (c *Cluster) Running() int { return len(c.running) }
 // sortedShards returns the shards in the order of their ids.
 func (c *Cluster) sortedShards() []*shard {
 	return slices.SortedFunc(maps.Values(c.shards), func(a, b *shard) int { return cmp.Compare(a.id(), b.id()) })
-}
-
-// TimedStep is Step, and returns the time that the planner took.
-func (c *Cluster) TimedStep() time.Duration {
-	c.took = 0
-	c.Step()
-	return c.took
 }

@@ -79,11 +79,10 @@ type Net struct {
 type link struct{ from, to base.StoreID }
 
 type linkState struct {
-	rng    *rand.Rand
-	faults *Faults // nil: those of the net
-	cut    bool
-	last   [classes]time.Duration // per class: when the latest ordered message arrives
-	lost   map[group]bool         // appends that were reported lost and not accepted since
+	rng  *rand.Rand
+	cut  bool
+	last [classes]time.Duration // per class: when the latest ordered message arrives
+	lost map[group]bool         // appends that were reported lost and not accepted since
 }
 
 type group struct {
@@ -137,18 +136,11 @@ func (n *Net) Crash(store base.StoreID) {
 	n.purgeLocked(func(l link) bool { return l.from == store || l.to == store })
 }
 
-// SetFaults replaces the faults of all links that have none of their own.
+// SetFaults replaces the faults of all links.
 func (n *Net) SetFaults(f Faults) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.mu.faults = f
-}
-
-// SetLinkFaults gives one direction its own faults.
-func (n *Net) SetLinkFaults(from, to base.StoreID, f Faults) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.linkLocked(link{from, to}).faults = &f
 }
 
 // Cut stops one direction; what is on its way is lost. The other direction goes on: call it twice for a clean cut.
@@ -364,7 +356,7 @@ func (d *Node) SendLiveness(to base.StoreID, payload []byte) {
 		return // crashed
 	}
 	e := &event{link: link{d.store, to}, live: append([]byte{}, payload...), life: d.incarnation}
-	s, f := n.faultsLocked(e.link)
+	s, f := n.linkLocked(e.link), n.mu.faults
 	if len(payload) > transport.MaxLiveness {
 		n.traceLocked("drop", e)
 		return
@@ -394,20 +386,11 @@ func (d *Node) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	if n.mu.nodes[d.store] != d {
 		return // crashed
 	}
-	s, f := n.faultsLocked(link{d.store, to})
+	s, f := n.linkLocked(link{d.store, to}), n.mu.faults
 	for i := range msgs {
 		n.sendLocked(d, s, f, to, msgs[i])
 	}
 	ctxutil.Poke(n.wake)
-}
-
-// faultsLocked returns the state of a link and the faults that hold on it.
-func (n *Net) faultsLocked(l link) (*linkState, Faults) {
-	s := n.linkLocked(l)
-	if s.faults != nil {
-		return s, *s.faults
-	}
-	return s, n.mu.faults
 }
 
 func (n *Net) sendLocked(d *Node, s *linkState, f Faults, to base.StoreID, m raftwire.RaftMessage) {

@@ -163,10 +163,7 @@ func LastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, by
 // Close drops the log's entries from the cache. The log must not be used afterwards.
 func (l *Log) Close() { l.ring.truncate(math.MaxUint64) }
 
-// Uncache drops the log's entries from the cache: use it when none will be needed soon. Later reads go to disk.
-func (l *Log) Uncache() { l.UncacheTo(math.MaxUint64) }
-
-// UncacheTo is Uncache for the entries up to and including index.
+// UncacheTo drops the entries up to and including index from the cache. Later reads of them go to disk.
 func (l *Log) UncacheTo(index uint64) { l.ring.truncate(index) }
 
 // Append adds entries to the log and to the batch, whose commit makes them durable. They are consecutive and start at

@@ -12,10 +12,7 @@ const item = e => h('li', h('time.dim', {title: new Date(e.unix_ms).toString()},
   h('div', h('span' + (e.warning ? '.bad' : ''), linked(e.summary)),
     e.key && [/ keys$/.test(e.summary) ? ', from ' : ' at ', h('code', h('bdi', e.key))], e.detail && h('span.dim', ' · ', h('bdi', e.detail))));
 
-export const eventList = log => [
-  log.upgrade_pending && h('p.warn.small', linked('Until the upgrade is finalized, only jobs and backups are listed: see `shardctl upgrade status`.')),
-  log.events.length ? h('ol.events', log.events.map(item)) : h('p.dim', 'No events yet.'),
-];
+export const eventList = log => log.events.length ? h('ol.events', log.events.map(item)) : h('p.dim', 'No events yet.');
 
 export function eventsPage() {
   const topics = {'': 'All', nodes: 'Nodes', shards: 'Shards', cluster: 'Cluster', ...state.session.admin && {backups: 'Backups'}};

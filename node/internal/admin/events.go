@@ -19,7 +19,7 @@ type Events struct{ Log *eventlog.Log }
 
 const listedEvents = 100 // by default
 
-// ListEvents implements AdminService. Any node reads the meta shard itself, so the meta leader may run an older release.
+// ListEvents implements AdminService. Any node reads the meta shard itself.
 func (s *Events) ListEvents(ctx context.Context, req *pb.ListEventsRequest) (*pb.ListEventsResponse, error) {
 	if req.Topic != "" && !slices.Contains(eventlog.Topics(), req.Topic) {
 		return nil, status.Errorf(codes.InvalidArgument, "topic %.32q: want one of %s", req.Topic, strings.Join(eventlog.Topics(), ", "))

@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
@@ -25,7 +24,6 @@ type Jobs struct {
 	Meta   *cluster.Meta
 	DryRun *control.DryRun
 	Jobs   *jobs.Runner
-	Gate   *clusterversion.Gate
 	Logger *slog.Logger
 }
 
@@ -37,7 +35,7 @@ func (s *Jobs) StartJob(ctx context.Context, req *pb.StartJobRequest) (*pb.Start
 		return resp, err
 	}
 	spec, err := jobSpec(req.GetSpec())
-	spec.Asker = asker(ctx, s.Gate)
+	spec.Asker = caller.Requester(ctx).Name()
 	var j *placement.Job
 	if err == nil {
 		j, err = s.Jobs.Start(ctx, spec, req.DryRun)
@@ -99,14 +97,6 @@ func (s *Jobs) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.Undrain
 	}
 	s.Logger.Info("node undrained", "undrained", base.StoreID(req.NodeId).String())
 	return &pb.UndrainResponse{}, nil
-}
-
-// asker returns the name that a job records as its requester. It is "" while some nodes could not decode that field.
-func asker(ctx context.Context, gate *clusterversion.Gate) string {
-	if !gate.Allows(clusterversion.V2) {
-		return ""
-	}
-	return caller.Requester(ctx).Name()
 }
 
 // jobStatus maps the errors of jobs to gRPC.

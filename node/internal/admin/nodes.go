@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/placement"
@@ -27,7 +27,6 @@ type Nodes struct {
 	View      *control.View
 	PlanNow   cluster.Wakeup // wakes the placement driver
 	Snapshots *snapshotter.Service
-	Gate      *clusterversion.Gate
 	Logger    *slog.Logger
 }
 
@@ -89,7 +88,7 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 		}
 	})
 	resp.TookMs = s.moveTime(resp.Bytes, resp.Replicas)
-	spec := placement.JobSpec{Kind: placement.JobDecommission, From: node, Asker: asker(ctx, s.Gate)}
+	spec := placement.JobSpec{Kind: placement.JobDecommission, From: node, Asker: caller.Requester(ctx).Name()}
 	j, err := s.Jobs.Start(ctx, spec, dry)
 	if busy := new(placement.BusyError); dry && errors.As(err, &busy) { // a dry run lists the obstacle, and still shows the plan
 		resp.Blocked = append(resp.Blocked, err.Error())

@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -136,9 +135,7 @@ func unlessRepeatable(req any, who string, at *peer.Peer, err error) error {
 // mayHaveArrived reports whether an RPC that failed with Unavailable may have taken effect. That is the case if gRPC has
 // handed the RPC to a connection, which sets the peer, and the receiver has not said that it did nothing.
 func mayHaveArrived(at *peer.Peer, err error) bool {
-	// Older releases reject a forwarded RPC with this text and no outcome.
-	return at.Addr != nil && transport.OutcomeIn(err) != transport.NotDone &&
-		!strings.Contains(status.Convert(err).Message(), "does not lead the meta shard")
+	return at.Addr != nil && transport.OutcomeIn(err) != transport.NotDone
 }
 
 // CallMetaLeader runs an RPC of AdminService on the meta leader: it calls local if this node leads, and otherwise forwards the

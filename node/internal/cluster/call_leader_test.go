@@ -112,14 +112,9 @@ func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 		}
 		return at, err
 	}
-	for _, refusal := range []error{
-		transport.WithOutcome(codes.Unavailable, transport.NotDone, "elsewhere"),
-		status.Error(codes.Unavailable, "n2 does not lead the meta shard; the leader is n3"), // as older nodes say it
-	} {
-		b.refuse = refusal
-		if at, err := call(); unlessRepeatable(start, "n2", &at, err) != nil {
-			t.Errorf("refused with %v: not repeated", err)
-		}
+	b.refuse = transport.WithOutcome(codes.Unavailable, transport.NotDone, "elsewhere")
+	if at, err := call(); unlessRepeatable(start, "n2", &at, err) != nil {
+		t.Errorf("refused with %v: not repeated", err)
 	}
 	b.refuse = nil
 	at, err := call()
@@ -135,8 +130,8 @@ func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 	if at, err := call(); unlessRepeatable(start, "n2", &at, err) != nil { // nobody listens
 		t.Errorf("could not be sent (%v): not repeated", err)
 	}
-	if b.taken.Load() != 3 {
-		t.Errorf("%d calls arrived, want 3", b.taken.Load())
+	if b.taken.Load() != 2 {
+		t.Errorf("%d calls arrived, want 2", b.taken.Load())
 	}
 }
 

@@ -67,7 +67,7 @@ func TestASlowMetaShardMakesNoNodeCountAsDown(t *testing.T) {
 			Peers:   cluster.NewPeers(cluster.PeersConfig{Self: cluster.Self{Store: 1}, Book: book, Conns: conns}),
 			Recheck: func(cluster.NodeAddr) { responded = true },
 		}
-		testutil.Result(ro.Reports.Add(&placement.Report{Node: placement.Node{ID: 2}}))(t)
+		testutil.Must(t, ro.Reports.Add(&placement.Report{Node: placement.Node{ID: 2}}))
 		wall.passed = 3 * ro.ReportInterval
 		ro.callAbsent(t.Context())
 		if alive := ro.Reports.Alive(2); !responded || !alive {

@@ -53,7 +53,7 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 		for i := range replicas {
 			replicas[i].Shard, replicas[i].Replica = d.Shard, base.ReplicaID(store)
 		}
-		_, nodeErr := v.Latest.Add(&placement.Report{Node: placement.Node{ID: store}})
+		nodeErr := v.Latest.Add(&placement.Report{Node: placement.Node{ID: store}})
 		_, err := v.report(1, &plan.StoreReport{Store: store, Full: true, Replicas: replicas})
 		if err != nil || nodeErr != nil {
 			t.Fatal(err, nodeErr)

@@ -2,7 +2,6 @@ package control
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -35,23 +34,7 @@ func (r *Receiver) addMembers(ctx context.Context, req *pb.ReportRequest, resp *
 	if err := r.refreshMembers(ctx, req); err != nil {
 		return err
 	}
-	if req.KnownMembers != nil {
-		resp.Members = r.members.Since(*req.KnownMembers)
-		return nil
-	}
-	// Releases up to 0.4.0 expect the whole list.
-	resp.Addresses = make(map[uint64]string)
-	for id, m := range r.members.All() {
-		resp.Addresses[id] = m.Address
-		if m.Removed {
-			resp.Fenced = append(resp.Fenced, id)
-		}
-		if m.Flaws != 0 {
-			resp.Unfit = append(resp.Unfit, id)
-		}
-	}
-	slices.Sort(resp.Fenced)
-	slices.Sort(resp.Unfit)
+	resp.Members = r.members.Since(req.GetKnownMembers())
 	return nil
 }
 

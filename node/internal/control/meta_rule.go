@@ -4,10 +4,8 @@ import (
 	"bytes"
 	"context"
 	"slices"
-	"strings"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
@@ -24,7 +22,6 @@ type MetaRoom struct {
 	down   []base.StoreID // the nodes whose replicas the driver replaces
 	able   []base.StoreID // the nodes that have a replica, or are known to be able to take one now
 	heard  []base.StoreID // the nodes that the driver can judge, because they have reported in this term
-	mixed  bool           // the members run different releases
 }
 
 // withWideMeta returns the rules by which the driver places replicas. That is set itself, unless the meta shard should have more replicas.
@@ -55,12 +52,10 @@ func withWideMeta(set *rules.Set, members []plan.Member, room MetaRoom) *rules.S
 		return set
 	}
 	running := slices.DeleteFunc(allowed, func(m plan.Member) bool { return slices.Contains(room.down, m.ID) })
-	// Releases up to 0.5.0 take every running node for able, and would add again what this one removes.
-	keepsExtra := room.mixed && room.voters > before.Replicas
 	able := slices.DeleteFunc(slices.Clone(running), func(m plan.Member) bool {
 		// To grow takes evidence of room, and to shrink evidence of its lack. A new meta leader has neither.
 		presumed := room.voters >= wideMeta && !slices.Contains(room.heard, m.ID)
-		return !keepsExtra && !presumed && !slices.Contains(room.able, m.ID)
+		return !presumed && !slices.Contains(room.able, m.ID)
 	})
 	places := len(able)
 	if room.voters >= wideMeta { // a lost voter that cannot be replaced yet is no reason to give up working ones
@@ -96,17 +91,10 @@ func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []pla
 	for _, n := range slices.Backward(nodes) {
 		if marks.Mode(n.ID) != placement.DrainReplicas && marks.Commissions[n.ID] == placement.InCommission && !taken[n.Address] {
 			taken[n.Address] = true
-			members = append(members, plan.Member{ID: n.ID, Labels: n.Labels, Release: releaseOf(n.Version)})
+			members = append(members, plan.Member{ID: n.ID, Labels: n.Labels})
 		}
 	}
 	return members, err
-}
-
-// releaseOf drops the kind of build from the version that a node reports (see cli.Version and package embed), because that may differ
-// for good. Development builds that record no commit cannot be told apart.
-func releaseOf(version string) string {
-	release, _, _ := strings.Cut(version, " go")
-	return strings.TrimSuffix(release, " embedded")
 }
 
 // MetaRoom returns where the meta shard could have replicas. meta is its descriptor, which cannot come from the reports, because a
@@ -136,13 +124,9 @@ func (c *View) MetaRoom(meta *base.Descriptor, cfg plan.Config) (room MetaRoom) 
 // Placing returns the rules by which the driver places replicas after a change of the nodes, if the operator's rules are set. Health goes
 // by set alone.
 func (p *Policy) Placing(set *rules.Set, change plan.Trial) *rules.Set {
-	if !p.node.Gate.Allows(clusterversion.V6) { // an older driver would shrink the meta shard again
-		return set
-	}
 	members := slices.DeleteFunc(slices.Clone(p.members), func(m plan.Member) bool { return slices.Contains(change.Remove, m.ID) })
 	room := p.room
 	room.down, room.able = slices.Concat(room.down, change.Lose), slices.Clone(room.able)
-	room.mixed = slices.ContainsFunc(members, func(m plan.Member) bool { return m.Release != members[0].Release })
 	for i, labels := range change.Add {
 		members = append(members, plan.Member{ID: ^base.StoreID(i), Labels: labels})
 		room.able = append(room.able, ^base.StoreID(i))

@@ -8,7 +8,6 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
@@ -17,10 +16,9 @@ import (
 )
 
 func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
-	gate := clusterversion.NewGate(clusterversion.V6)
 	for _, c := range []struct {
 		zones, rules string // a node with a capital letter is down
-		room         string // for each node: v has a voter, + can take one, - cannot, o cannot and is older, ? has not reported; by default all can
+		room         string // for each node: v has a voter, + can take one, - cannot, ? has not reported; by default all can
 		want         int
 	}{
 		{"abcabc", "", "", 3},
@@ -46,8 +44,6 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 		{"abcabca", "", "vvv????", 3},
 		{"abcabca", "", "vvvv???v", 5}, // the fifth voter is on a node that is leaving
 		{"abcabca", "", "vvvv---v", 3},
-		{"abcabca", "", "vvv--ov", 5},
-		{"abcabca", "", "vvv--o+", 3},
 	} {
 		var members []plan.Member
 		var room MetaRoom
@@ -66,31 +62,17 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 			if state != '?' {
 				room.heard = append(room.heard, members[i].ID)
 			}
-			if state == 'o' {
-				members[i].Release = "older"
-			}
 		}
 		room.voters = strings.Count(c.room, "v")
 		written := testutil.Result(rules.Parse("rules", []byte(c.rules)))(t)
 		text := string(written.Marshal())
-		policy := Policy{node: NodeSettings{Gate: gate}, members: members, room: room}
+		policy := Policy{members: members, room: room}
 		set := policy.Placing(written, plan.Trial{})
 		if got := set.Rule(set.For(base.SystemStart())).Replicas; got != c.want {
 			t.Errorf("%+v: %d replicas", c, got)
 		}
 		if set.Rule(set.For(base.UserStart())).Replicas != 3 || string(written.Marshal()) != text {
 			t.Errorf("%+v: other rules have changed", c)
-		}
-	}
-}
-
-func TestTheReleaseOfANodeIgnoresItsCompilerAndPlatform(t *testing.T) {
-	for version, want := range map[string]string{
-		"v0.5.0 go1.27.3 linux/amd64": "v0.5.0", "v0.5.0 go1.26.0 linux/arm64": "v0.5.0", "v0.5.0 embedded": "v0.5.0",
-		"devel 0123456789ab go1.27.3 linux/amd64": "devel 0123456789ab",
-	} {
-		if got := releaseOf(version); got != want {
-			t.Errorf("%s: %q", version, got)
 		}
 	}
 }

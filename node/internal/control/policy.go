@@ -9,7 +9,6 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
@@ -32,7 +31,6 @@ type NodeSettings struct {
 	MergeBytes          int64
 	Split               shard.SplitLimits
 	SnapshotSendBytes   uint64
-	Gate                *clusterversion.Gate
 }
 
 // Policy is an immutable copy of the balance settings and the placement rules of the cluster.
@@ -156,10 +154,9 @@ func (b *PolicyCache) setGrowth(g plan.Growth) {
 	b.policy.growth = g
 }
 
-// grows reports whether the split size follows the stores. A driver of an older release would split the large shards again, so
-// that needs cluster version 5.
+// grows reports whether the split size follows the stores.
 func (p *Policy) grows() bool {
-	return p.balance.SplitBytes == 0 && p.node.Split.Bytes == 0 && p.node.Gate.Allows(clusterversion.V5)
+	return p.balance.SplitBytes == 0 && p.node.Split.Bytes == 0
 }
 
 // splitReason says where the split size comes from.
@@ -169,10 +166,8 @@ func (p *Policy) splitReason() string {
 		return p.growth.String()
 	case p.balance.SplitBytes != 0:
 		return "set for the cluster; --set split-bytes=auto removes it"
-	case p.node.Split.Bytes != 0:
-		return "the setting split-size of the meta shard's leader"
 	}
-	return "the default, which grows with the stores from cluster version 5 on"
+	return "the setting split-size of the meta shard's leader"
 }
 
 // splitLimits returns the split size and request rate that the meta leader sends to all nodes. 0 means no limit, and nil

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
@@ -33,8 +32,6 @@ func TestTheSplitSizeGrowsOnlyIfNobodyHasChosenOne(t *testing.T) {
 		{why: "automatic", node: NodeSettings{MergeBytes: 1 << 20}, growth: settled, split: 2 << 30, merge: 1 << 20, sent: 2 << 30},
 		{why: "set for the cluster", cluster: 10 << 20, growth: settled, split: 10 << 20, merge: 1 << 20, sent: 10 << 20},
 		{why: "setting split-size", node: NodeSettings{Split: shard.SplitLimits{Bytes: 256 << 20}}, growth: settled,
-			split: 256 << 20, merge: 256 << 20 / 10, sent: 256 << 20},
-		{why: "cluster version 5", node: NodeSettings{Gate: clusterversion.NewGate(clusterversion.V4)}, growth: settled,
 			split: 256 << 20, merge: 256 << 20 / 10, sent: 256 << 20},
 	} {
 		dir := placement.NewDirectory(memKV{})

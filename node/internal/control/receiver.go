@@ -177,8 +177,7 @@ func (r *Reports) add(term uint64, rep *placement.Report) error {
 		return fmt.Errorf("the report arrived in term %d of the meta shard, but the term is now %d: %w",
 			term, r.mu.term, placement.ErrStale)
 	}
-	_, err := r.Latest.Add(rep)
-	return err
+	return r.Latest.Add(rep)
 }
 
 // register writes a node's record and name to the meta shard, unless they are known to be there. A name can change only with
@@ -270,7 +269,7 @@ func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.Node
 		listed[rec.ID] = true
 		c.view.SetMember(plan.Member{
 			ID: rec.ID, Labels: rec.Labels, Commission: plan.Commission(marks.Commissions[rec.ID]),
-			Drain: plan.Drain(marks.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID], Release: releaseOf(rec.Version),
+			Drain: plan.Drain(marks.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID],
 		}, now)
 	}
 	for _, s := range c.view.Stores() {
@@ -304,10 +303,6 @@ func planReport(req *pb.ReportRequest) (*plan.StoreReport, error) {
 			if d, _, err = base.DecodeDescriptor(rep.Descriptor_); err != nil {
 				return nil, err
 			}
-		}
-		if d != nil && rep.ShardId == 0 { // an older release sends only the descriptor
-			own, _ := d.ReplicaOn(r.Store)
-			rep.ShardId, rep.ReplicaId = uint64(d.Shard), uint64(own.Replica)
 		}
 		r.Replicas[i] = plan.ReplicaReport{
 			Shard: base.ShardID(rep.ShardId), Replica: base.ReplicaID(rep.ReplicaId), Desc: d, Leads: rep.Leads,

@@ -40,7 +40,7 @@ func TestTheFingerprintCoversWhatHealthDependsOn(t *testing.T) {
 		v := &View{Latest: placement.NewStoreReports(wall)}
 		report := func(node placement.Report, shards plan.StoreReport) {
 			node.Node.ID, shards.Store = 1, 1
-			_, nodeErr := v.Latest.Add(&node)
+			nodeErr := v.Latest.Add(&node)
 			_, err := v.report(1, &shards)
 			testutil.Must(t, nodeErr, err)
 		}

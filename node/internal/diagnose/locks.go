@@ -11,8 +11,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -66,7 +64,7 @@ func (ls *Locks) OfCluster(ctx context.Context, req *pb.ListLocksRequest) *pb.Li
 	resp := ls.OfNode(req)
 	wg.Wait()
 	for i, a := range answers {
-		if errs[i] != nil && status.Code(errs[i]) != codes.Unimplemented { // an older release has no locks
+		if errs[i] != nil {
 			resp.UnreachableNodes = append(resp.UnreachableNodes, uint64(ids[i]))
 		}
 		resp.Locks, resp.Truncated = append(resp.Locks, a.GetLocks()...), resp.Truncated || a.GetTruncated()

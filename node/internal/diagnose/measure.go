@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -59,14 +58,9 @@ func Ping(ctx context.Context, peers *cluster.Peers, clock clock.Clock, to clust
 		from, sent := clock.Boot(), clock.Wall()
 		resp, err = c.Ping(ctx, &pb.PingRequest{ClusterId: peers.Self.Cluster[:]})
 		took := max(clock.Boot()-from, time.Microsecond)
-		if status.Code(err) == codes.Unimplemented { // an older release has answered, without its clock
-			err = nil
-		}
 		if micros := uint64(took.Microseconds()); err == nil && (i == 0 || micros < p.RoundTripMicros) {
 			p.RoundTripMicros = micros
-			if resp != nil {
-				p.ClockOffsetMicros = new(resp.WallUnixMicros - sent.Add(took/2).UnixMicro())
-			}
+			p.ClockOffsetMicros = new(resp.WallUnixMicros - sent.Add(took/2).UnixMicro())
 		}
 	}
 	if p.RoundTripMicros == 0 {

@@ -107,7 +107,7 @@ func (w *world) run(r *Recorder, seconds int) {
 		w.now += time.Second
 		for _, n := range w.nodes {
 			if !w.down[n.ID] {
-				_, err := r.cfg.Reports.Add(&placement.Report{Node: n})
+				err := r.cfg.Reports.Add(&placement.Report{Node: n})
 				w.check(err)
 			}
 		}
@@ -141,7 +141,7 @@ var errUnknown = errors.New("the outcome is unknown")
 
 func TestEachChangeOfANodeIsOneEvent(t *testing.T) {
 	w := newWorld(t, 2)
-	w.log.Gate = clusterversion.NewGate(clusterversion.V4) // the golden head names the version
+	w.log.Gate = clusterversion.NewGate(4) // the golden head names the version
 	r, ctx := w.leader(1, 5), t.Context()
 	w.run(r, 60)
 	if w.writes != 1 {
@@ -225,16 +225,6 @@ func TestALeaderThatWasSuspendedBlamesNoNode(t *testing.T) {
 	w.check(r.record(t.Context()))
 	w.run(r, 30)
 	w.want()
-}
-
-func TestNothingIsWrittenBeforeClusterVersion4(t *testing.T) {
-	w := newWorld(t, 3)
-	w.log.Gate = clusterversion.NewGate(clusterversion.V3)
-	w.run(w.leader(1, 5), 30)
-	w.log.Add(t.Context(), Recovered([]base.StoreID{2, 3}))
-	if list, err := w.log.List(t.Context(), "", 10); err != nil || !list.UpgradePending || w.writes != 0 {
-		t.Errorf("%d writes, and the list %v (%v)", w.writes, list, err)
-	}
 }
 
 func TestTheLogKeepsTheNewestEventsWithinItsBounds(t *testing.T) {

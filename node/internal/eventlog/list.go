@@ -35,7 +35,7 @@ func (l *Log) List(ctx context.Context, topic string, limit int) (*pb.ListEvents
 		events = append(events, some...)
 	}
 	slices.SortStableFunc(events, func(a, b *pb.ClusterEvent) int { return cmp.Compare(b.UnixMs, a.UnixMs) })
-	resp, size := &pb.ListEventsResponse{UpgradePending: !l.enabled()}, 0
+	resp, size := &pb.ListEventsResponse{}, 0
 	for _, e := range events {
 		if topic != "" && e.Topic != topic {
 			continue

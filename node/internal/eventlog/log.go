@@ -12,7 +12,7 @@
 //	'E' 'h'          the head: the number of the next event, and the state of the cluster that the events so far describe
 //	'E' 'r' number   an event, as a ClusterEvent of admin.proto
 //
-// The log is written from cluster version 4 on. Events are only for people: no decision depends on one, and no work waits for one.
+// Events are only for people: no decision depends on one, and no work waits for one.
 // They belong to their cluster, so a backup does not contain them.
 package eventlog
 
@@ -77,13 +77,8 @@ type Log struct {
 	Logger *slog.Logger
 }
 
-func (l *Log) enabled() bool { return l.Gate.Allows(clusterversion.V4) }
-
 // Add appends an event. It does not retry a write with an unknown outcome, so the event may be lost, but never appears twice.
 func (l *Log) Add(ctx context.Context, e *pb.ClusterEvent) {
-	if !l.enabled() {
-		return
-	}
 	if _, err := l.update(ctx, func(_ context.Context, old *state) (*state, []*pb.ClusterEvent, error) {
 		return old, []*pb.ClusterEvent{e}, nil
 	}); err != nil && ctx.Err() == nil {

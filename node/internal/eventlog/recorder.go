@@ -96,7 +96,7 @@ func (r *Recorder) Run(ctx context.Context) {
 func (r *Recorder) record(ctx context.Context) error {
 	log := r.cfg.Log
 	term, leads := r.cfg.Leads()
-	if !leads || !log.enabled() {
+	if !leads {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)

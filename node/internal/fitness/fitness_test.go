@@ -108,7 +108,7 @@ func TestOnlyTheNodeAtFaultRests(t *testing.T) {
 		{"links that are only delayed", "", "", "", func(w *world) { w.delay[1][0] = 2 * furtherDelayLimit }},
 		{"one cut link", "12", "12", "link to n2", func(w *world) { w.delay[1][2], w.delay[2][1] = silent, silent }},
 		{"a link that works one way", "12", "12", "link to n2", func(w *world) { w.delay[1][2] = silent }},
-		{"a dead node, or one of an older release", "", "", "", func(w *world) { w.delay[1][0], w.delay[0][1] = silent, silent }},
+		{"a dead node", "", "", "", func(w *world) { w.delay[1][0], w.delay[0][1] = silent, silent }},
 	} {
 		for nodes, want := range map[base.StoreID]string{3: tc.ofThree, 5: tc.ofFive} {
 			w := newWorld(nodes)

@@ -34,7 +34,7 @@ type vitals struct {
 	cpu     time.Duration                  // how late its timers fire
 	delays  map[base.StoreID]time.Duration // of the link from each peer
 
-	// See load.go. Release 0.4.0 sends none of these.
+	// See load.go.
 	blamesLoad bool          // it has evidence that the load makes its leader slow
 	capacity   time.Duration // the CPU time that it may use in a second; 0: not measured
 	load       uint64        // the bytes per second of its leaders; 0: not measured

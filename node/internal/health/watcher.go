@@ -105,11 +105,7 @@ func (w *Watcher) AwaitRejoin(ctx context.Context) {
 			w.OnReady()
 			return
 		}
-		forShards := time.Duration(st.GetShards()) * pausePerShard
-		if st.GetClusterId() != "" { // a release up to 0.4.0 has sent the whole status, for which it reads the whole index
-			forShards *= 10
-		}
-		ctxutil.Sleep(ctx, max(pause, forShards))
+		ctxutil.Sleep(ctx, max(pause, time.Duration(st.GetShards())*pausePerShard))
 	}
 }
 
@@ -129,11 +125,7 @@ func (w *Watcher) judge(st *pb.ClusterStatusResponse, err error) (r Result, only
 			"`shardctl health` and `shardctl balance status` show the progress", st.Nodes[at].ShardsBehind), false
 	}
 	own := st.Nodes[at]
-	repairable := st.ShardsUnderReplicated // a meta leader of an older release says no more
-	if own.ShardsRepairable != nil {
-		repairable = *own.ShardsRepairable
-	}
-	mayReplace := w.Empty && takesReplicas(own) && repairable > 0
+	mayReplace := w.Empty && takesReplicas(own) && own.GetShardsRepairable() > 0
 	for _, c := range st.Findings {
 		switch {
 		case c.Name != verdict.NodeToSpare || c.Ok:

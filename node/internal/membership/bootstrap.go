@@ -372,7 +372,7 @@ func (b *Bootstrapper) assignID(ctx context.Context, req *pb.JoinRequest) (base.
 			}
 		}
 	case r.ID == 0:
-		id, err = b.cfg.Dir.JoinSpeaking(ctx, req.Nonce, r, RangeOf(req.Versions))
+		id, err = b.cfg.Dir.Join(ctx, req.Nonce, r, RangeOf(req.Versions))
 	default:
 		id, err = b.cfg.Dir.JoinAs(ctx, req.Nonce, r, RangeOf(req.Versions))
 	}

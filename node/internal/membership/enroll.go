@@ -275,8 +275,7 @@ func (e *Enroller) joinVia(ctx context.Context, addr string, nonce []byte) (done
 		clusterversion.Version(resp.Versions.GetCluster()))
 }
 
-// checkCertifiedID rejects ids that differ from those in the node's certificate. Older releases assign node ids without regard to
-// certificates, so every assignment is checked.
+// checkCertifiedID rejects ids that differ from those in the node's certificate.
 func (e *Enroller) checkCertifiedID(c base.ClusterID, id base.StoreID) error {
 	switch own := e.cfg.Certificate(); {
 	case own.Node == 0:
@@ -285,9 +284,8 @@ func (e *Enroller) checkCertifiedID(c base.ClusterID, id base.StoreID) error {
 		return fmt.Errorf("the other node belongs to cluster %s, but the certificate of this node is of cluster %s: "+
 			"`shardctl certs ca --cluster %[1]s` creates a CA for the other node's cluster", c, own.Cluster)
 	case !own.Covers(id):
-		return fmt.Errorf("the cluster assigns this node the id %s, but its certificate names %s, because some nodes run a release "+
-			"that ignores certificates: upgrade those nodes, or start this node with a certificate for %[1]s "+
-			"(`shardctl certs node %[1]d`)", id, own.Node)
+		return fmt.Errorf("the cluster assigns this node the id %s, but its certificate names %s: "+
+			"start this node with a certificate for %[1]s (`shardctl certs node %[1]d`)", id, own.Node)
 	}
 	return nil
 }

@@ -31,7 +31,8 @@ func isRebuilt(own, remembered, ofPeer *pb.Memory) bool {
 	return origin != 0 && !slices.ContainsFunc(runs, ofOtherOrigin) && ofOtherOrigin(seen[len(seen)-1])
 }
 
-// originBits are the bits that the id of a process run inherits from the first run of its store. Releases up to 0.5.0 chose all bits at random.
+// originBits are the bits that the id of a process run inherits from the first run of its store. In a store that
+// 0.5.0 or an earlier release has created, they are random.
 const originBits = math.MaxUint32 << 32
 
 // runID returns the id under which a process counts the writes of a store.

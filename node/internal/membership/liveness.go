@@ -12,7 +12,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
@@ -24,7 +23,6 @@ import (
 type LivenessConfig struct {
 	Self        cluster.Self
 	Engine      *engine.Engine
-	Gate        *clusterversion.Gate
 	Promise     time.Duration // how long support for a peer's leases lasts; 0 turns leases off
 	ClockMargin float64
 	DiskHealthy func() bool
@@ -58,7 +56,9 @@ func NewLiveness(cfg LivenessConfig) (*Liveness, error) {
 		Store: cfg.Self.Store, Incarnation: cfg.Self.Incarnation, Promise: cfg.Promise, Recorded: recorded, Margin: cfg.ClockMargin,
 		// Where support lapses repeatedly, a promise may grow to four times its length, up to five seconds.
 		MaxPromise: max(cfg.Promise, min(4*cfg.Promise, 5*time.Second)),
-		Healthy:    cfg.DiskHealthy, Unreached: l.cannotReach, Disk: l.diskLevel, WriteRate: l.writeRate,
+		Healthy:    cfg.DiskHealthy, Unreached: l.cannotReach,
+		Disk:        func() uint8 { return l.store.DiskLevel() },
+		WriteRate:   func() uint64 { return l.store.WriteRate() },
 		Send:        func(to base.StoreID, payload []byte) { l.transport.SendLiveness(to, payload) },
 		OnDisk:      func(s base.StoreID, level uint8) { l.store.OnDisk(s, level) },
 		OnWriteRate: func(s base.StoreID, rate uint64) { l.store.OnWriteRate(s, rate) },
@@ -77,28 +77,10 @@ func (l *Liveness) Attach(store *shard.Store, t *transport.Transport) {
 	l.store, l.transport = store, t
 }
 
-// cannotReach implements liveness.Config.Unreached. It returns false while the cluster may have nodes of the first release, which
-// do not understand that message.
+// cannotReach implements liveness.Config.Unreached.
 func (l *Liveness) cannotReach(s base.StoreID, incarnation uint64) bool {
 	u := l.unreached.Load()
-	if u == nil || !l.cfg.Gate.Allows(clusterversion.V2) {
-		return false
-	}
-	return (*u)[s].blames(incarnation)
-}
-
-func (l *Liveness) diskLevel() uint8 {
-	if !l.cfg.Gate.Allows(clusterversion.V2) { // the first release does not understand disk levels
-		return 0
-	}
-	return l.store.DiskLevel()
-}
-
-func (l *Liveness) writeRate() uint64 {
-	if !l.cfg.Gate.Allows(clusterversion.V3) { // older releases reject a heartbeat with a rate
-		return 0
-	}
-	return l.store.WriteRate()
+	return u != nil && (*u)[s].blames(incarnation)
 }
 
 // TrackPeers tells the Monitor once a second which nodes share a shard with this node, until ctx ends.

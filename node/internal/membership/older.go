@@ -32,9 +32,14 @@ func (e *OlderClusterError) Error() string {
 	return text
 }
 
+// versionIn returns the cluster version in a message. The first release sends no such message.
+func versionIn(v *pb.Versions) clusterversion.Version {
+	return max(clusterversion.Version(v.GetCluster()), clusterversion.V1)
+}
+
 // checkNotOlder returns an *OlderClusterError if a node is a member of a cluster that is too old.
 func checkNotOlder(st *pb.NodeStatusResponse) error {
-	v := max(clusterversion.Version(st.Versions.GetCluster()), clusterversion.V1) // the first release names none
+	v := versionIn(st.Versions)
 	if st.ClusterId == "" || v >= clusterversion.Oldest {
 		return nil
 	}

@@ -211,10 +211,6 @@ func (r *RollbackDetector) ask(ctx context.Context, conns *cluster.ConnPool, pee
 		req.Serving, req.Process = true, m.transport.Process()
 	}
 	resp, err := pb.NewInternalServiceClient(cc).Recall(ctx, req)
-	if status.Code(err) == codes.Unimplemented { // an older release, which checks only the incarnation, in the handshake
-		r.confirm(peer.ID)
-		return nil
-	}
 	if err != nil {
 		return err
 	}

@@ -6,9 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
@@ -84,8 +81,7 @@ func (r *RollbackDetector) askTwin(ctx context.Context, conns *cluster.ConnPool,
 		ClusterId: id.Cluster[:], NodeId: uint64(id.Store), Address: r.cfg.Addr, AskedNodeId: uint64(id.Store),
 		Own: ownProgress(&id), Serving: r.serving.Load() != nil, Process: r.nonce,
 	})
-	olderRelease := status.Code(err) == codes.InvalidArgument || status.Code(err) == codes.Unimplemented
-	if (olderRelease || resp.GetRunning()) && !r.Witnessed() {
+	if resp.GetRunning() && !r.Witnessed() {
 		return r.exitAsTwin(id.Store, addr)
 	}
 	return err

@@ -148,10 +148,7 @@ func RangeOf(v *pb.Versions) clusterversion.Range {
 // Learn syncs the versions in a response of the meta leader to disk and then applies them. If this node does not support the
 // cluster's version, Learn stops the node and returns the reason.
 func (u *Upgrader) Learn(v *pb.Versions) error {
-	if v == nil {
-		return nil // the response is not from the meta leader
-	}
-	active, accepted := clusterversion.Version(v.Cluster), clusterversion.Version(v.Accepted)
+	active, accepted := versionIn(v), clusterversion.Version(v.GetAccepted())
 	if active < clusterversion.Oldest { // a leader of this release would have raised it
 		err := &OlderClusterError{Who: "the meta leader", Version: active}
 		u.cfg.Fail(err)

@@ -49,7 +49,7 @@ func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 		Marks: new(jobs.Marks), Reports: reports, Clock: wall,
 	})
 	for _, confirmed := range []bool{false, true} {
-		testutil.Result(reports.Add(&placement.Report{Node: placement.Node{ID: 1}, Speaks: supported}))(t)
+		testutil.Must(t, reports.Add(&placement.Report{Node: placement.Node{ID: 1}, Speaks: supported}))
 		wall.by += time.Second
 		begins := false
 		u.Advance(t.Context(), 1, func() bool { begins = true; return false })

@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
@@ -25,9 +24,6 @@ const idRecordVersion = 1
 
 // storeID stores the id of a recovery. The coordinator calls it before it announces the stage in which it changes other shards.
 func (r *Recoverer) storeID(ctx context.Context, rec *engine.Recovery) error {
-	if !r.cfg.Gate.Allows(clusterversion.V4) { // there are no keyspaces yet
-		return nil
-	}
 	value := binary.BigEndian.AppendUint64([]byte{idRecordVersion}, rec.ID)
 	return r.cfg.MetaKV.Apply(ctx, []wire.Sub{{Code: wire.OpPut, Key: placement.RecoveryKey(), Value: value}})
 }
@@ -35,9 +31,6 @@ func (r *Recoverer) storeID(ctx context.Context, rec *engine.Recovery) error {
 // tellNewcomers fences the lost nodes on the nodes that have joined since the recovery was planned. That also makes them drop an id
 // that they have cached. The coordinator calls it after storeID, so a node that joins even later reads the new id.
 func (r *Recoverer) tellNewcomers(ctx context.Context, rec *engine.Recovery) error {
-	if !r.cfg.Gate.Allows(clusterversion.V4) {
-		return nil
-	}
 	nodes, _, err := r.cfg.Dir.CurrentNodes(ctx)
 	if err != nil {
 		return cluster.DirectoryStatus(err)

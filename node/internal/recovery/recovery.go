@@ -31,7 +31,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	planner "github.com/shardd/shardd/placement/recovery"
@@ -53,7 +52,6 @@ type Config struct {
 	Meta   *cluster.Meta
 	Dir    *placement.Directory
 	MetaKV placement.KV
-	Gate   *clusterversion.Gate
 	Store  *shard.Store
 	Engine *engine.Engine
 

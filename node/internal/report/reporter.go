@@ -14,7 +14,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -107,13 +106,9 @@ func (rp *Reporter) Flaws(id base.StoreID) leadrank.Flaws {
 func (rp *Reporter) Member(id base.StoreID) *pb.Member { return rp.members.All()[uint64(id)] }
 
 // learnMembers acts on the whole list if it has changed. It also does so now and then, which retries whatever has failed.
-func (rp *Reporter) learnMembers(resp *pb.ReportResponse) {
+func (rp *Reporter) learnMembers(changes *pb.MemberChanges) {
 	before := rp.members.Digest()
-	if resp.Members != nil {
-		rp.members.Apply(resp.Members)
-	} else {
-		rp.members.Set(listedMembers(resp))
-	}
+	rp.members.Apply(changes)
 	if every := uint64(len(rp.members.All())/retriedPerReport + 1); rp.members.Digest() == before && rp.number%every != 0 {
 		return
 	}
@@ -126,27 +121,12 @@ func (rp *Reporter) learnMembers(resp *pb.ReportResponse) {
 			removed = append(removed, engine.Fence{Store: base.StoreID(id), Issued: m.IssuedS})
 		case m.Address == "":
 			rp.cfg.Peers.ForgetRetired(base.StoreID(id))
-		case resp.Members != nil:
+		default:
 			rp.cfg.LearnLabels(base.StoreID(id), m.Labels)
 		}
 	}
 	rp.cfg.Peers.LearnAddresses(addrs)
 	rp.cfg.Fences.Learn(removed...)
-}
-
-// listedMembers converts the response of a release up to 0.4.0. It does not say why a node is unfit, so the worst is assumed.
-func listedMembers(resp *pb.ReportResponse) map[uint64]*pb.Member {
-	list := make(map[uint64]*pb.Member, len(resp.Addresses))
-	for id, addr := range resp.Addresses {
-		list[id] = &pb.Member{Address: addr}
-		if slices.Contains(resp.Unfit, id) {
-			list[id].Flaws = uint32(leadrank.Unhealthy)
-		}
-	}
-	for _, id := range resp.Fenced {
-		list[id] = &pb.Member{Removed: true}
-	}
-	return list
 }
 
 // Run sends reports until ctx ends.
@@ -294,7 +274,7 @@ func (rp *Reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.Report
 		}
 		return nil, fmt.Errorf("report to %s: the node does not lead the meta shard", who)
 	}
-	rp.learnMembers(resp)
+	rp.learnMembers(resp.Members)
 	rp.cfg.Meta.SetHint(base.StoreID(resp.Leader))
 	return resp, nil
 }

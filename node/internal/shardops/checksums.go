@@ -298,7 +298,7 @@ func (s *spanSummer) add(it *engine.Iter) uint64 {
 }
 
 // addRecords adds the shard's sessions and locks as a final span without rows. A shard that never had a session or a lock
-// gets no such span, so that its checksums equal those computed by the first release.
+// gets no such span.
 func (s *spanSummer) addRecords(view *engine.View) error {
 	a := view.Applied().Atomic
 	if a == (engine.Atomic{}) {
