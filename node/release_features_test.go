@@ -34,7 +34,7 @@ type featureFixture struct {
 	// are still remembered.
 	opened time.Time
 
-	ca *pkitest.CA // set by start
+	ca *pkitest.CA // set by prepare
 	ps []*proc
 }
 
@@ -74,8 +74,8 @@ func withEachFeatureFixture(t *testing.T, test func(*testing.T, *featureFixture)
 	}
 }
 
-// start runs the nodes with new certificates for their cluster.
-func (f *featureFixture) start() {
+// prepare gives the nodes new certificates for their cluster. They do not run yet.
+func (f *featureFixture) prepare() {
 	f.t.Helper()
 	for i := 1; i <= 3; i++ {
 		p, ident := fixtureProc(f.t, f.dir, i)
@@ -83,7 +83,7 @@ func (f *featureFixture) start() {
 			f.ca = pkitest.New(f.t, ident.Cluster)
 		}
 		setWall(f.opened, p)
-		f.ps = append(f.ps, p.withTLS(f.ca, base.StoreID(i), "").start())
+		f.ps = append(f.ps, p.withTLS(f.ca, base.StoreID(i), ""))
 	}
 }
 
@@ -153,7 +153,10 @@ func extensionsWith(t *testing.T, dir, text string) []string {
 func TestAKilledClusterOfAnEarlierReleaseKeepsAllItsState(t *testing.T) {
 	withEachFeatureFixture(t, func(t *testing.T, f *featureFixture) {
 		f.checkFiles(t)
-		f.start()
+		f.prepare()
+		for _, p := range f.ps {
+			p.start()
+		}
 		// The meta shard has no leader yet, so each node decides by the copy on its own disk.
 		f.checkRights(t, "before the first election", false)
 		// One batch has both of its parts prepared, so it must commit. Two have one part each, so they must abort.

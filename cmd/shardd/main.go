@@ -45,7 +45,7 @@ const exitHelp = `Exit codes:
   12  the data directory belongs to another node or a removed node, or was rolled back to an older copy
   13  the data is corrupt
   14  no space left on the disk
-  15  the data was written by a newer version
+  15  the data was written by a newer version, or the other nodes run a release that is too old
   16  the data needs a key that store-key-file lacks, or that file cannot be read
  134  crashed, or was killed by a watchdog (SIGABRT); the stack traces are on standard error`
 

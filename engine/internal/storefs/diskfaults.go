@@ -3,6 +3,7 @@ package storefs
 import (
 	"bytes"
 	"errors"
+	"io/fs"
 	"math"
 	"math/rand/v2"
 	"strings"
@@ -204,6 +205,27 @@ func (f *FS) EditFile(path string, edit func([]byte) []byte) error {
 	}
 	return errors.Join(WriteFile(f.inner, path, edit(data)), SyncDir(f.inner, f.inner.PathDir(path)))
 }
+
+// CopyIn durably copies a tree of files into dir.
+func (f *FS) CopyIn(dir string, from fs.FS) error {
+	return fs.WalkDir(from, ".", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		path := f.inner.PathJoin(dir, name)
+		if entry.IsDir() {
+			return MakeDir(f.inner, path)
+		}
+		data, err := fs.ReadFile(from, name)
+		if err != nil {
+			return err
+		}
+		return errors.Join(WriteFile(f.inner, path, data), SyncDir(f.inner, f.inner.PathDir(path)))
+	})
+}
+
+// OnStep has call run at every point where a crash could fall between two operations. Calls may overlap, and may use CrashClone.
+func (f *FS) OnStep(call func()) { f.hook.Store(&call) }
 
 // HoldSyncs makes every later sync wait, as a stalled disk does, until the returned function is called.
 func (f *FS) HoldSyncs() (release func()) { return HoldSyncsOf(f, "") }

@@ -2,9 +2,11 @@ package membership
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/testutil"
@@ -55,6 +57,16 @@ func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 		u.Advance(t.Context(), 1, func() bool { begins = true; return false })
 		if begins != confirmed {
 			t.Errorf("a report has followed the decision: %t, and the upgrade begins: %t", confirmed, begins)
+		}
+	}
+}
+
+func TestANodeStopsIfTheMetaLeaderRunsAnOlderRelease(t *testing.T) {
+	for _, sent := range []*pb.Versions{nil, {Cluster: 6, Accepted: 7}} {
+		var failure error
+		u := NewUpgrader(UpgraderConfig{Fail: func(err error) { failure = err }})
+		if err := u.Learn(sent); err != failure || !errors.As(err, new(*OlderClusterError)) {
+			t.Errorf("%v: Learn returned %v, and stopped the node with %v", sent, err, failure)
 		}
 	}
 }
