@@ -39,17 +39,26 @@ type Timekeeper struct {
 	jumped time.Duration // boot time
 }
 
-// Read reads a clock, which must be the same in each call.
+// Read reads a clock, which must be the same in each call. An Agreed counts as jumping while no majority agrees on the time.
 func (k *Timekeeper) Read(c Clock) Reading {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now, boot := c.Wall().Round(0), c.Boot() // Round drops the monotonic reading, which would hide a jump
 	booted := now.Add(-boot)
-	if booted.Sub(k.booted).Abs() > Tolerance {
+	if booted.Sub(k.booted).Abs() > Tolerance || isDisputed(c) {
 		k.jumped = boot
 	}
 	k.booted = booted
 	return Reading{Now: now, Steady: boot - k.jumped}
+}
+
+func isDisputed(c Clock) bool {
+	agreed, ok := c.(*Agreed)
+	if !ok {
+		return false
+	}
+	b := agreed.Bounds()
+	return b.Latest.Sub(b.Earliest) > Tolerance
 }
 
 // Reading is a wall time, and for how long the wall clock has run without a jump.

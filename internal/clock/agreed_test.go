@@ -165,3 +165,22 @@ func TestASuspensionWidensTheBounds(t *testing.T) {
 		wantErrors(t, a, time.Hour, time.Hour, time.Hour)
 	})
 }
+
+func TestATimekeeperConfirmsNoAgeWithoutAMajority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, m := startAgreed(t, 0, 24*time.Hour, 0, down)
+		var k Timekeeper
+		k.Read(a)
+		time.Sleep(Settles)
+		if r := k.Read(a); r.Confirms(Settles) {
+			t.Errorf("a clock that its only peer contradicts is believed: %+v", r)
+		}
+		m.set(24*time.Hour, 0, 0)
+		time.Sleep(time.Minute)
+		k.Read(a)
+		time.Sleep(Settles)
+		if r := k.Read(a); !r.Confirms(Settles) || !r.Now.Equal(time.Now()) {
+			t.Errorf("the time of the majority is not believed: %+v", r)
+		}
+	})
+}
