@@ -1,11 +1,7 @@
 package node
 
 import (
-	"slices"
-	"strings"
-
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -69,32 +65,4 @@ func (c conditional) Collect(ch chan<- prometheus.Metric) {
 	if c.holds() {
 		c.Collector.Collect(ch)
 	}
-}
-
-// formerNames maps the current name of each renamed metric to its name in the last release.
-var formerNames = map[string]string{
-	"shardd_snapshotter_received_bytes_total":      "shardd_snapshotter_received_bytes",
-	"shardd_snapshotter_sent_bytes_total":          "shardd_snapshotter_sent_bytes",
-	"shardd_transport_compress_input_bytes_total":  "shardd_transport_compress_input_bytes",
-	"shardd_transport_compress_output_bytes_total": "shardd_transport_compress_output_bytes",
-	"shardd_transport_received_bytes_total":        "shardd_transport_received_bytes",
-	"shardd_transport_sent_bytes_total":            "shardd_transport_sent_bytes",
-}
-
-// withFormerNames exports renamed metrics under both names, so that dashboards of the last release keep working. It copies the
-// metrics when they are gathered. The OpenMetrics format could not hold both names, because it strips _total from the name of a
-// counter, but the HTTP server does not offer that format.
-type withFormerNames struct{ prometheus.Gatherer }
-
-// Gather implements prometheus.Gatherer.
-func (g withFormerNames) Gather() ([]*dto.MetricFamily, error) {
-	all, err := g.Gatherer.Gather()
-	for _, f := range all {
-		if former, ok := formerNames[f.GetName()]; ok {
-			help := "Deprecated: use " + f.GetName() + "."
-			all = append(all, &dto.MetricFamily{Name: &former, Help: &help, Type: f.Type, Metric: f.Metric})
-		}
-	}
-	slices.SortFunc(all, func(a, b *dto.MetricFamily) int { return strings.Compare(a.GetName(), b.GetName()) })
-	return all, err
 }

@@ -13,7 +13,6 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/golden"
@@ -250,40 +249,8 @@ func testThePageOfTheMetricsIsUpToDate(t *testing.T) {
 			fmt.Fprintf(&b, "| `%s` | %s |\n", d.name, d.meaning())
 		}
 	}
-	b.WriteString("\n## Former names\n\nThese names still work. Use the present names in new dashboards and alerts.\n\n| former name | use |\n| --- | --- |\n")
-	var former []string
-	for today, was := range formerNames {
-		former = append(former, fmt.Sprintf("| `%s` | `%s` |\n", was, today))
-	}
-	slices.Sort(former)
-	b.WriteString(strings.Join(former, ""))
 	if t.Failed() {
 		return
 	}
 	golden.Compare(t, metricsPage, b.String(), *update)
-}
-
-func TestRenamedMetricsHaveTheirFormerNamesToo(t *testing.T) {
-	reg := prometheus.NewRegistry()
-	c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "shardd_transport_sent_bytes_total", Help: "Bytes."}, []string{"lane"})
-	other := prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_transport_t_total", Help: "Others."})
-	reg.MustRegister(c, other)
-	c.WithLabelValues("bulk").Add(7)
-	all, err := withFormerNames{reg}.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	var got []string
-	for _, f := range all {
-		m := f.GetMetric()[0]
-		got = append(got, fmt.Sprint(f.GetName(), " ", f.GetHelp(), " ", f.GetType() == dto.MetricType_COUNTER, " ", m.GetCounter().GetValue(), len(m.GetLabel())))
-	}
-	want := []string{
-		"shardd_transport_sent_bytes Deprecated: use shardd_transport_sent_bytes_total. true 7 1",
-		"shardd_transport_sent_bytes_total Bytes. true 7 1",
-		"shardd_transport_t_total Others. true 0 0",
-	}
-	if !slices.Equal(got, want) {
-		t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
-	}
 }

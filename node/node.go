@@ -242,7 +242,7 @@ func boundAddr(l net.Listener) string {
 }
 
 // Metrics returns the source of /metrics: the metrics of the node, of the process and of the Go runtime.
-func (n *Node) Metrics() prometheus.Gatherer { return withFormerNames{n.reg} }
+func (n *Node) Metrics() prometheus.Gatherer { return n.reg }
 
 // failWith makes Run return err, unless another error came first.
 func (n *Node) failWith(err error) {

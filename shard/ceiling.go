@@ -4,7 +4,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -58,7 +57,7 @@ func (s *Store) recordedCeiling() uint64 { return s.engine.Ceiling() }
 // the ceiling ahead for a while. It takes no lock, and any goroutine may call it.
 func (r *replica) belowCeiling(version uint64) bool {
 	s := r.store
-	if s.live == nil || !s.cfg.Gate.Allows(clusterversion.V7) {
+	if s.live == nil {
 		return false
 	}
 	s.ceiling.ask(max(version, 1))
@@ -82,7 +81,7 @@ func (c *ceiling) inDemand() bool { return c.asked.Load() != 0 || c.wanted.Load(
 // while there is demand, and so do the requests of peers and the end of a sync.
 func (c *ceiling) poll() (worked bool) {
 	s := c.store
-	if s.live == nil || !s.cfg.Gate.Allows(clusterversion.V7) {
+	if s.live == nil {
 		return false
 	}
 	if c.inDemand() {

@@ -1,11 +1,11 @@
 package shard
 
 import (
+	"math"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 )
@@ -57,11 +57,11 @@ func TestANewLeadersFloorCoversWhatWasBelowTheCeiling(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c, leader := liveShard(t, nil)
 			unaware := c.nodes[leader.id%3+1]
-			unaware.store.cfg.Gate = clusterversion.NewGate(clusterversion.V6)
+			unaware.recordNoCeiling()
 			version := wire.StampAt(leader.Wall().Add(time.Minute))
 			c.untilBelowCeiling(leader, 7, version)
 			if got := unaware.store.recordedCeiling(); got != 0 {
-				t.Fatalf("a store below cluster version 7 has recorded %d", got)
+				t.Fatalf("the unaware store has recorded %d", got)
 			}
 			shard := change(c, leader, unaware)
 			if floor := c.leased(shard).floorOf(shard); floor < version {
@@ -87,17 +87,15 @@ func TestAnOnlyVoterStartsAtItsOwnCeiling(t *testing.T) {
 func TestTheCeilingNeedsAQuorumThatHasRecordedIt(t *testing.T) {
 	for _, leaderRecords := range []bool{true, false} {
 		c, leader := liveShard(t, nil)
-		version := wire.StampAt(leader.Wall())
+		version, only := wire.StampAt(leader.Wall()), leader
+		if !leaderRecords {
+			only = c.nodes[leader.id%3+1]
+		}
 		c.each(func(n *testNode) {
-			// One store alone records: the leader, or one follower.
-			if n != leader && (leaderRecords || n.id == 3) {
-				n.store.cfg.Gate = clusterversion.NewGate(clusterversion.V6)
+			if n != only {
+				n.recordNoCeiling()
 			}
 		})
-		if !leaderRecords {
-			leader.store.ceiling.written = version + 100*wire.StampSecond // as if its sync never ended
-			leader.lazy = true
-		}
 		for range 20 {
 			if leader.belowCeiling(7, version) {
 				t.Fatalf("one ceiling of three is enough (the leader's: %t)", leaderRecords)
@@ -187,3 +185,6 @@ func TestElectionsDoNotDriveTheCeilingAwayFromTheClock(t *testing.T) {
 		}
 	}
 }
+
+// recordNoCeiling makes a store behave as if the sync of its next ceiling never ended.
+func (n *testNode) recordNoCeiling() { n.store.ceiling.written = math.MaxUint64 }

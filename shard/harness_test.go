@@ -2,6 +2,7 @@ package shard
 
 import (
 	"fmt"
+	"math"
 	"runtime"
 	"slices"
 	"sync"
@@ -295,7 +296,8 @@ func (c *cluster) settle() {
 				syncing = syncing || w.syncing > 0
 			}
 			syncing = syncing || !n.hold && n.store.lifecycle.busy()
-			syncing = syncing || !n.hold && !n.lazy && n.store.ceiling.told < n.store.ceiling.written
+			ceiling := &n.store.ceiling
+			syncing = syncing || !n.hold && !n.lazy && ceiling.told < ceiling.written && ceiling.written != math.MaxUint64
 		})
 		if !syncing {
 			return

@@ -9,7 +9,6 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -54,9 +53,6 @@ func (s *Store) Stamp(shard base.ShardID) (uint64, error) {
 // makes sure that the shard's stamp has reached its version, after which no set up to that version can be ingested. Errors
 // are those of Split.
 func (s *Store) Ingest(ctx context.Context, shard base.ShardID, c *wire.Ingest) error {
-	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return &BoundaryError{Shard: shard, Command: ingestName, Reason: "ingesting rows needs cluster version 2"}
-	}
 	if _, err := wire.DecodeIngest(c.Append(nil)); err != nil { // it would fault all replicas
 		return &BoundaryError{Shard: shard, Command: ingestName, Reason: err.Error()}
 	}

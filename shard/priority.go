@@ -8,7 +8,6 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
@@ -48,7 +47,7 @@ func (g *admissions) noteForeground(now time.Duration) {
 // hint returns what a proposal tells the followers.
 func (g *admissions) hint(r *replica, p *proposal, now time.Duration) wire.EntryHint {
 	switch {
-	case r.shard == base.MetaShard || !g.store.cfg.Gate.Allows(clusterversion.V4):
+	case r.shard == base.MetaShard:
 		return wire.HintNone
 	case !p.foreground:
 		return wire.HintBackground
@@ -60,7 +59,7 @@ func (g *admissions) hint(r *replica, p *proposal, now time.Duration) wire.Entry
 
 // noteHints learns from the entries that a follower appends. It may apply them much later.
 func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duration) {
-	if r.shard == base.MetaShard || !g.store.cfg.Gate.Allows(clusterversion.V4) {
+	if r.shard == base.MetaShard {
 		return
 	}
 	for i := range ents {
@@ -194,11 +193,6 @@ func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire
 	}
 	done(wire.Answer{Code: wire.OK})
 }
-
-// HasForegroundWrites reports whether the store has lately led or followed a write of normal priority.
-//
-// Deprecated: Background work should call Yield, which goes by the delay of requests.
-func (s *Store) HasForegroundWrites() bool { return s.admissions.foreground.at(s.clock.Boot()) }
 
 // pauseAfter returns how long background work should pause after it has worked for some time, and counts that pause.
 func (g *admissions) pauseAfter(kind governor.Kind, worked time.Duration) time.Duration {

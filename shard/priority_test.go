@@ -7,9 +7,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/governor"
-	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -53,33 +51,19 @@ func TestLowPriorityWritesYieldOnlyWhileTheForegroundWritesOfAReplicaAreDelayed(
 		return func(c *cluster, _ *testNode) { c.delayWrites(shard, key) }
 	}
 	for name, tc := range map[string]struct {
-		beside  func(c *cluster, of7 *testNode)
-		version clusterversion.Version
-		yields  bool
+		beside func(c *cluster, of7 *testNode)
+		yields bool
 	}{
-		"nothing":                     {beside: func(*cluster, *testNode) {}},
-		"large, quick puts":           {beside: func(c *cluster, _ *testNode) { c.put(8, "b", strings.Repeat(tenth, 9)) }},
-		"puts at the same leader":     {beside: slow(8, "b"), yields: true},
-		"puts at another leader":      {beside: slow(7, "a"), yields: true},
-		"the same before the upgrade": {beside: slow(7, "a"), version: clusterversion.V3},
+		"nothing":                 {beside: func(*cluster, *testNode) {}},
+		"large, quick puts":       {beside: func(c *cluster, _ *testNode) { c.put(8, "b", strings.Repeat(tenth, 9)) }},
+		"puts at the same leader": {beside: slow(8, "b"), yields: true},
+		"puts at another leader":  {beside: slow(7, "a"), yields: true},
 		"low-priority puts at another leader": {beside: func(c *cluster, of7 *testNode) {
 			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), time.Second)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c, of7, of8 := twoLeaders(t, func(cfg *Config) {
-				if cfg.CommitNotice = -1; tc.version != 0 {
-					cfg.Gate = clusterversion.NewGate(tc.version)
-				}
-			})
-			of7.filter(func(m *raftwire.RaftMessage) bool {
-				for _, e := range m.Msg.Entries {
-					if tc.version != 0 && len(e.Data) > 0 && wire.HintOf(e.Data) != wire.HintNone {
-						t.Error("an entry has a hint that older nodes would reject")
-					}
-				}
-				return true
-			})
+			c, of7, of8 := twoLeaders(t, func(cfg *Config) { cfg.CommitNotice = -1 })
 			c.slowCommit(of8, 50*time.Millisecond, func() { c.writeLow(of8, op(wire.OpPut, 8, "b", tenth), newAnswers(t), time.Second) })
 			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(t), time.Second)
 			tc.beside(c, of7)

@@ -16,7 +16,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
@@ -91,7 +90,6 @@ type space struct {
 	self  base.StoreID
 	clock clock.Clock
 	live  *liveness.Monitor
-	gate  *clusterversion.Gate
 
 	upkeep   func(steps []byte) (bytes int64, ok bool) // see Config.Upkeep
 	describe func() string                             // the free space and the thresholds of this store
@@ -303,9 +301,9 @@ func (g *space) refuseEntries(r *replica, m *raftwire.RaftMessage) bool {
 		return false
 	}
 	d := r.desc.Load()
-	// Without leases a leader may not know about this disk, and a leader of the first release would go on to send writes that
-	// add bytes. All other leaders send entries here only because their shard needs this replica.
-	if d == nil || g.live == nil || g.live.Promise() == 0 || !g.gate.Allows(clusterversion.V2) {
+	// Without leases a leader may not know about this disk. With them, it sends entries here only because its shard needs
+	// this replica.
+	if d == nil || g.live == nil || g.live.Promise() == 0 {
 		return true
 	}
 	return !g.takeSpare(dataBytes(m.Msg.Entries))

@@ -18,7 +18,7 @@ type Standing struct {
 // The shards of workers that have not responded when ctx ends are left out.
 func (s *Store) Standings(ctx context.Context, shards []base.ShardID) map[base.ShardID]Standing {
 	out := make(map[base.ShardID]Standing, len(shards))
-	for id, progress := range s.askProgress(ctx, shards, true) {
+	for id, progress := range s.askProgress(ctx, shards) {
 		if r := s.replicas.lookup(id); r != nil {
 			out[id] = Standing{Progress: progress, Refusal: s.refusal(r)}
 		}
@@ -44,13 +44,9 @@ func (s *Store) refusal(r *replica) string {
 	return ""
 }
 
-// ProgressOf is Progress for many shards, with one request to each worker. Shards without a known progress are left
-// out, and so are those of workers that have not responded when ctx ends.
-func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.ShardID][]Progress {
-	return s.askProgress(ctx, shards, false)
-}
-
-func (s *Store) askProgress(ctx context.Context, shards []base.ShardID, alsoAwake bool) map[base.ShardID][]Progress {
+// askProgress is Progress for some shards and for all awake leaders, with one request to each worker. Shards without a known
+// progress are left out, and so are those of workers that have not responded when ctx ends.
+func (s *Store) askProgress(ctx context.Context, shards []base.ShardID) map[base.ShardID][]Progress {
 	parts := make([][]*replica, len(s.workers))
 	for _, id := range shards {
 		if r, err := s.replicas.find(id); err == nil {
@@ -61,11 +57,8 @@ func (s *Store) askProgress(ctx context.Context, shards []base.ShardID, alsoAwak
 	ch := make(chan map[base.ShardID][]Progress, len(parts))
 	asked := 0
 	for i, part := range parts {
-		if len(part) == 0 && !alsoAwake {
-			continue
-		}
 		w := s.workers[i]
-		queued := w.peek(func() { ch <- w.progressOfAll(part, alsoAwake) })
+		queued := w.peek(func() { ch <- w.progressOfAll(part) })
 		if queued {
 			asked++
 		}
@@ -82,13 +75,10 @@ func (s *Store) askProgress(ctx context.Context, shards []base.ShardID, alsoAwak
 	return out
 }
 
-func (w *worker) progressOfAll(replicas []*replica, alsoAwake bool) map[base.ShardID][]Progress {
+func (w *worker) progressOfAll(replicas []*replica) map[base.ShardID][]Progress {
 	out := make(map[base.ShardID][]Progress, len(replicas))
 	for _, r := range replicas {
 		out[r.shard] = progressOf(r, w.now)
-	}
-	if !alsoAwake {
-		return out
 	}
 	for _, r := range w.awake {
 		if r.lead.Load().leads && out[r.shard] == nil {

@@ -161,7 +161,7 @@ func TestAFollowerThatMayNotLeadTrailsWithoutWakingItsLeader(t *testing.T) {
 		tick()
 		c.wantNoneAwake(7)
 	}
-	if lead.store.workers[lead.store.pool.Worker(7)].progressOfAll(nil, true)[7] == nil {
+	if lead.store.workers[lead.store.pool.Worker(7)].progressOfAll(nil)[7] == nil {
 		t.Error("the standings leave the shard out")
 	}
 	lead.filter(nil)

@@ -128,7 +128,7 @@ func (s *Store) initParts() {
 		func() float64 { return float64(s.feeds.recent.HeldBytes()) })
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(s)
-	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate, upkeep: cfg.Upkeep, describe: s.engine.DescribeSpace}
+	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, upkeep: cfg.Upkeep, describe: s.engine.DescribeSpace}
 	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
 	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, admissions: &s.admissions, clock: s.clock, log: s.log}
 	s.sweeper.init(cfg.Registerer)

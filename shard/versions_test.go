@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -68,7 +67,7 @@ func TestNoWriteGetsAVersionUpToARead(t *testing.T) {
 			c.put(7, "b", "")
 			c.put(8, "x", "old")
 			leader := c.leased(8)
-			c.nodes[(leader.id+1)%3+1].store.cfg.Gate = clusterversion.NewGate(clusterversion.V6) // it records no ceiling
+			c.nodes[(leader.id+1)%3+1].recordNoCeiling()
 			at := aheadOf(leader)
 			leader.wallSkew = time.Minute
 			c.untilBelowCeiling(leader, 8, at)

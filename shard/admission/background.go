@@ -36,7 +36,6 @@ type Pacer struct {
 
 	skipped float64 // the part of each pause that the share does not need
 	room    int64   // bytes left in the window
-	load    writeRate
 }
 
 // SetShare tells the Pacer at what part of their full speed the writes may run, and how many bytes the store's leaders have accepted

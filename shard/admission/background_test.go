@@ -112,14 +112,3 @@ func TestThePaceFallsWithTheShare(t *testing.T) {
 		}
 	}
 }
-
-func TestSetLoadKeepsItsReleasedMeaning(t *testing.T) {
-	slowest := new(Pacer).Rate()
-	for perSecond, want := range map[int64]float64{500: 0, 1300: 4 * slowest, 3000: slowest} {
-		var p Pacer
-		p.SetLoad(60*perSecond, 0, time.Minute)
-		if got := p.Rate(); math.Abs(got-want) > want/100 {
-			t.Errorf("beside %d writes a second, the rate is %.0f, want %.0f", perSecond, got, want)
-		}
-	}
-}

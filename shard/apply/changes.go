@@ -1,7 +1,5 @@
 package apply
 
-import "github.com/shardd/shardd/internal/wire"
-
 // ChangeKind says what has happened to a row.
 type ChangeKind uint8
 
@@ -38,14 +36,3 @@ func (w *write) change() Change {
 	}
 	return c
 }
-
-// Removal says that the rows of a span were deleted at a stamp of the shard. A span without an End stands for the key Start.
-type Removal struct {
-	wire.Span
-	Stamp uint64
-}
-
-// TakeRemovals lists no removals, and returns a stamp above which no row was removed.
-//
-// Deprecated: Use Removed, and Observe for the keys.
-func (m *Machine) TakeRemovals() (removals []Removal, floor uint64) { return nil, m.removed }

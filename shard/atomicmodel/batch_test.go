@@ -118,7 +118,7 @@ func (c *coordinator) release(t *try) {
 	if c.resolve(t.id, t.locked, t.version) {
 		if t.outcome == tryCommitted {
 			c.forget(t.id, t.locked)
-		} else if !c.w.profile.lastRelease {
+		} else {
 			c.abortUnknown(t)
 		}
 		t.locked = nil

@@ -2,7 +2,7 @@ package atomicmodel
 
 import "slices"
 
-// The cut of cluster version 5. The leaders describe their shards before the pause, and are confirmed after it.
+// The cut of a snapshot. The leaders describe their shards before the pause, and are confirmed after it.
 
 const (
 	reservationLimit = 4 * holdLimit
@@ -79,7 +79,7 @@ func (l *leader) releaseReserved(r *request) {
 	})
 }
 
-// cut is take with reservations.
+// cut surveys, holds and releases the shards, and reports whether that has given one moment of the keys.
 func (s *snapshot) cut() bool {
 	w, id, began := s.w, s.w.newID(), s.w.oracle.moment()
 	var leaders []*leader
@@ -122,11 +122,17 @@ func (s *snapshot) cut() bool {
 			covered, twice = covered|view.keys, twice|covered&view.keys
 			s.views, good = append(s.views, view), good && a.status == ok && (a.version == numbers[leaders[i]] || !w.has(c3Same))
 		}
-		good = good && (covered.covers(s.keys) && twice == 0 || !w.has(c2Cover)) && s.readViews()
+		good = good && (covered.covers(s.keys) && twice == 0 || !w.has(c2Cover))
+	}
+	if w.has(sealWhileHeld) {
+		good = good && s.readViews()
 	}
 	s.stumble()
 	for _, a := range s.exchange(toAll(opReleaseReserved)...) {
 		good = good && a.status == ok
+	}
+	if !w.has(sealWhileHeld) {
+		good = good && s.readViews()
 	}
 	if good {
 		w.seen["cut"]++

@@ -89,15 +89,11 @@ func (l *leader) receive(r *request) {
 		r.reply(l.holdReserved(r.hold))
 	case r.code == opReleaseReserved:
 		l.releaseReserved(r)
-	case r.code == opHold:
-		r.reply(l.hold(r.hold))
-	case r.code == opRelease:
-		r.reply(l.release(r.hold, r.view))
 	case r.code == opTransact && r.epoch == l.state().epoch: // even if it is deposed or frozen
 		w.spawn(l.node, func(p *process) { coordinate(p, l, r) })
 	case !l.serves(r), len(l.queue) >= w.profile.queueLimit && !(r.code.endsLocks() && w.has(t8)):
 		r.reply(answerOf(refused))
-	case r.code == opResolve && !w.profile.lastRelease:
+	case r.code == opResolve:
 		// It shares the entry of the next write, unless that takes too long.
 		l.inbox, l.resolving[r.id] = append(l.inbox, r), r.version
 		w.after(w.upTo(20), l.commit)

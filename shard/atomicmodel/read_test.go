@@ -99,7 +99,7 @@ func (p *process) serveRead(rt route, r *read) bool {
 		lockedKeys |= locks.writeLocks()
 	}
 	for k := range last.keys.all() {
-		if r.keys.has(k) || w.profile.lastRelease {
+		if r.keys.has(k) {
 			r.removed = max(r.removed, last.removed[k])
 		}
 	}

@@ -60,8 +60,6 @@ const (
 	opForget   opCode = "forget"
 	opSettle   opCode = "settle"
 	opRaise    opCode = "raise"
-	opHold     opCode = "hold"
-	opRelease  opCode = "release"
 
 	opSurvey          opCode = "survey"
 	opHoldReserved    opCode = "hold reserved"

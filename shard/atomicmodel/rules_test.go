@@ -105,8 +105,6 @@ const (
 	c1Committed rule = "C1Committed" // a committed part counts as prepared
 	c2Cover     rule = "C2Cover"     // the held ranges cover what was asked
 	c2Frozen    rule = "C2Frozen"    // a frozen shard takes no hold
-	c3Index     rule = "C3Index"     // Release compares the index
-	c3Lease     rule = "C3Lease"     // Release checks the lease
 	c3Written   rule = "C3Written"   // a hold reports the shards whose logs have grown since the survey
 	c3Same      rule = "C3Same"      // the hold belongs to the reservation that the survey has made
 	c3Grown     rule = "C3Grown"     // the end of a reserved shard's hold checks that its log has not grown
@@ -231,8 +229,6 @@ var removals = []struct {
 	{c1Committed, "wrong snapshot", 106},
 	{c2Cover, "wrong snapshot", 11},
 	{c2Frozen, "wrong snapshot", 11},
-	{c3Index, "wrong snapshot", 202},
-	{c3Lease, "wrong snapshot", 21},
 	{c3Written, "wrong snapshot", 29},
 	{c3Same, "wrong snapshot", 233},
 	{c3Grown, "wrong snapshot", 805},

@@ -47,20 +47,6 @@ func (l *leader) hold(id int) answer {
 	return answer{result: result{status: ok}, view: l.state(), from: l}
 }
 
-// release ends a hold, and says whether its view still is the end of the log. Only this proves the snapshot; the hold
-// makes it likely.
-func (l *leader) release(id int, view *state) answer {
-	w, grown := l.w, l.state() != view
-	if slices.Contains(l.holds.ids, id) {
-		w.oracle.releasedInTime(l, view)
-	}
-	l.endHold(id)
-	if grown && w.has(c3Index) || !l.hasLease() && w.has(c3Lease) {
-		return answerOf(refused)
-	}
-	return answerOf(ok)
-}
-
 func (l *leader) endHold(id int) {
 	if l.w.has(t16Hold) {
 		l.spoilIntents(nil)
@@ -90,11 +76,7 @@ func (c *client) snapshot() {
 	w.spawn(c.node, func(p *process) {
 		defer w.after(0, c.resume)
 		p.mortal, p.deadline = true, c.deadline
-		attempt := (*snapshot).cut
-		if w.profile.lastRelease {
-			attempt = (*snapshot).take
-		}
-		for pause := 20; !p.timedOut() && !attempt(&snapshot{process: p, keys: keys}); pause = min(2*pause, 10*holdLimit) {
+		for pause := 20; !p.timedOut() && !(&snapshot{process: p, keys: keys}).cut(); pause = min(2*pause, 10*holdLimit) {
 			p.sleep(w.upTo(pause))
 		}
 	})
@@ -107,39 +89,6 @@ type snapshot struct {
 	keys  keySet
 	views []*state
 	rows  rows
-}
-
-// take holds and describes all shards at once, as a cluster does that has nodes of the last release.
-func (s *snapshot) take() bool {
-	w, id, began := s.w, s.w.newID(), s.w.oracle.moment()
-	var asks, releases []op
-	for rest := s.keys; rest != 0; rest &^= s.node.locate(w, rest.first()).keys {
-		asks = append(asks, op{code: opHold, key: rest.first(), hold: id})
-	}
-	var covered, twice keySet
-	for i, a := range s.exchange(asks...) {
-		if a.status == ok {
-			covered, twice = covered|a.view.keys, twice|covered&a.view.keys
-			s.views = append(s.views, a.view)
-			releases = append(releases, op{code: opRelease, key: asks[i].key, to: a.from, view: a.view, hold: id})
-		}
-		s.node.lookUp(w, asks[i].key)
-	}
-	good := len(s.views) == len(asks) && (covered.covers(s.keys) && twice == 0 || !w.has(c2Cover))
-	if w.has(sealWhileHeld) {
-		good = good && s.readViews()
-	}
-	s.stumble()
-	for _, a := range s.exchange(releases...) {
-		good = good && a.status == ok
-	}
-	if !w.has(sealWhileHeld) {
-		good = good && s.readViews()
-	}
-	if good {
-		w.oracle.checkReads("snapshot", began, read{keys: s.keys, rows: s.rows})
-	}
-	return good
 }
 
 // readViews takes the rows of the views, with the writes of the open batches that have happened.

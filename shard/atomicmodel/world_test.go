@@ -45,9 +45,6 @@ type profile struct {
 	death, pause, slowReads                     int
 	reshape, election, jump, expiry, impatience int
 
-	// lastRelease makes the nodes behave as those of the last release, which remain in a cluster during an upgrade. They lack
-	// T10, keep one removal stamp for a whole shard, send no Seal after an abort, and reserve no shards.
-	lastRelease bool
 	// cheapCommits lets the clients ask for intents and group commits.
 	cheapCommits bool
 	// versions adds what reads at a version depend on: entries in flight, the timestamps of nodes, and restarts.
@@ -80,14 +77,13 @@ func newWorld(seed int, removed rule) *world {
 			habits: []habit{(*client).put, (*client).put, (*client).putTwo, (*client).scan},
 		}
 	}
-	w.profile.lastRelease = seed%5 == 1 || seed%5 == 2
 	if seed >= commitSeeds {
 		w.profile.forCommits(seed)
 	} else if seed >= readerSeeds {
 		w.profile.forReaders(seed)
 	}
 	if seed >= readerSeeds {
-		w.profile.lastRelease, w.profile.versions, w.profile.ceilings = false, true, w.chance(75)
+		w.profile.versions, w.profile.ceilings = true, w.chance(75)
 	}
 	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}}
 	w.shards = []*shard{newShard(w, &state{keys: w.allKeys()})}

@@ -236,7 +236,7 @@ func (w *world) breach() error {
 				continue
 			}
 			held := h.mon.Held(s.id)
-			if EpochIncarnation(held.Epoch) != s.incarnation {
+			if incarnation, _ := SplitEpoch(held.Epoch); incarnation != s.incarnation {
 				if s.mon.QuietUntil() > s.Boot() {
 					continue
 				}

@@ -52,10 +52,10 @@ type Config struct {
 	// must be cheap, and is called without a lock held.
 	Healthy func() bool
 	// Disk returns how full this store's disk is, from 0 (enough space) to 2 (next to none), for its peers. It must be
-	// cheap. nil or 0 says nothing, which a peer of the first release understands.
+	// cheap. nil means 0.
 	Disk func() uint8
 	// WriteRate returns the bytes of writes a second that this store takes from each peer. It must be cheap, and is called
-	// with the Monitor's lock held. nil or 0 means no limit, which is all that a peer below cluster version 3 understands.
+	// with the Monitor's lock held. nil or 0 means no limit.
 	WriteRate func() uint64
 	// Send hands a body to the transport. It never blocks, may drop, and keeps the payload. It is called with the
 	// Monitor's lock held and must not call back.
@@ -69,7 +69,7 @@ type Config struct {
 	OnSupport func(store base.StoreID, epoch uint64, fresh bool)
 	// Unreached reports that new connections to this incarnation of a store fail although its bodies arrive. The store is
 	// told, since its clients will have the same trouble. It must be cheap, and is called with the Monitor's lock held.
-	// nil or false says nothing, which a peer of the first release understands.
+	// nil means false.
 	Unreached func(store base.StoreID, incarnation uint64) bool
 	// OnDisk: the disk of a store has another level than before. Before the first body the level is 0.
 	OnDisk func(store base.StoreID, level uint8)
@@ -153,9 +153,6 @@ const (
 func SplitEpoch(epoch uint64) (incarnation, count uint64) {
 	return epoch >> epochBits, epoch & (1<<epochBits - 1)
 }
-
-// EpochIncarnation returns the incarnation of the store that gave an epoch.
-func EpochIncarnation(epoch uint64) uint64 { return epoch >> epochBits }
 
 // Support is another store's support for this store's leases. It is valid until the boot clock reaches Until. It is immutable.
 type Support struct {
@@ -304,8 +301,7 @@ func (m *Monitor) SetPeers(stores []base.StoreID) {
 }
 
 // SetCeiling sets the ceiling that this store has on disk, and the one that it wants its peers to record, or 0. A ceiling is
-// a number that only rises; the Monitor just passes it on. Two stores exchange ceilings only while one of them wants one,
-// which must not happen below cluster version 7.
+// a number that only rises; the Monitor just passes it on. Two stores exchange ceilings only while one of them wants one.
 func (m *Monitor) SetCeiling(recorded, wanted uint64) {
 	m.mu.Lock()
 	defer m.unlock()

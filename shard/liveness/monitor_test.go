@@ -171,7 +171,7 @@ func TestARestartOfEitherStoreEndsSupport(t *testing.T) {
 	a.start()
 	w.run(50 * ms)
 	b.wantEvents("lapse n1 2.1", "support n1 2.1 fresh=true")
-	if EpochIncarnation(b.mon.Held(1).Epoch) != 2 {
+	if incarnation, _ := SplitEpoch(b.mon.Held(1).Epoch); incarnation != 2 {
 		t.Errorf("counts on epoch %x of an earlier life", b.mon.Held(1).Epoch)
 	}
 }
