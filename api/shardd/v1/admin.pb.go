@@ -22,7 +22,6 @@ const (
 )
 
 // Versions says which formats the members of a cluster may share. They are numbers of their own, not those of releases.
-// Absent: the first release.
 type Versions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range that the binary of the node speaks.
@@ -95,7 +94,7 @@ func (x *Versions) GetAccepted() uint32 {
 	return 0
 }
 
-// TLS says how a node speaks with others. Absent: a release that knows no TLS.
+// TLS says how a node speaks with others.
 type TLS struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// off; accept: TLS with those that speak it; require: TLS only.
@@ -593,7 +592,7 @@ type ClusterStatusResponse struct {
 	Findings []*HealthCheck `protobuf:"bytes,8,rep,name=findings,proto3" json:"findings,omitempty"`
 	// Version of the access document; 0: none.
 	AccessVersion uint64 `protobuf:"varint,60,opt,name=access_version,json=accessVersion,proto3" json:"access_version,omitempty"`
-	// Only on request, and not from releases up to 0.4.0.
+	// Only on request.
 	Details *ShardDetails `protobuf:"bytes,9,opt,name=details,proto3" json:"details,omitempty"`
 	// As in ListNodesResponse.
 	RetiredNodes  []*NodeInfo `protobuf:"bytes,10,rep,name=retired_nodes,json=retiredNodes,proto3" json:"retired_nodes,omitempty"`
@@ -835,7 +834,7 @@ func (*ListNodesRequest) Descriptor() ([]byte, []int) {
 type ListNodesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Nodes []*NodeInfo            `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// The nodes that another node has replaced, and that can still return with their volumes. Not from releases up to 0.5.0.
+	// The nodes that another node has replaced, and that can still return with their volumes.
 	RetiredNodes  []*NodeInfo `protobuf:"bytes,2,rep,name=retired_nodes,json=retiredNodes,proto3" json:"retired_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -915,7 +914,7 @@ type NodeInfo struct {
 	CpuMillis uint64 `protobuf:"varint,20,opt,name=cpu_millis,json=cpuMillis,proto3" json:"cpu_millis,omitempty"`
 	// Sizes of the node's shards, added up.
 	ShardBytes uint64 `protobuf:"varint,21,opt,name=shard_bytes,json=shardBytes,proto3" json:"shard_bytes,omitempty"`
-	// As last reported. Absent: the node runs the first release, or has not reported yet.
+	// As last reported. Absent: the node has not reported yet.
 	Versions *Versions `protobuf:"bytes,40,opt,name=versions,proto3" json:"versions,omitempty"`
 	Tls      *TLS      `protobuf:"bytes,41,opt,name=tls,proto3" json:"tls,omitempty"`
 	// What the operator calls the node (shardd start --name), as last reported; empty: it has no name. Not always unique.
@@ -923,8 +922,7 @@ type NodeInfo struct {
 	// Shards that wait for this node: its voter has not caught up, or they still list a node that it has replaced. Only
 	// ClusterStatus sets it.
 	ShardsBehind uint32 `protobuf:"varint,23,opt,name=shards_behind,json=shardsBehind,proto3" json:"shards_behind,omitempty"`
-	// Shards that have no voter to spare because one is down, and whose repair this node could take. Only ClusterStatus sets it, and
-	// older releases do not.
+	// Shards that have no voter to spare because one is down, and whose repair this node could take. Only ClusterStatus sets it.
 	ShardsRepairable *uint32 `protobuf:"varint,24,opt,name=shards_repairable,json=shardsRepairable,proto3,oneof" json:"shards_repairable,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -2483,7 +2481,7 @@ type LookupResponse struct {
 	Addresses map[uint64]string `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// What tells the nodes apart, by node id, as far as the answering node knows.
 	Labels map[uint64]*NodeLabels `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Absent without known_members, and from releases up to 0.4.0.
+	// Absent without known_members.
 	Members       *MemberChanges `protobuf:"bytes,4,opt,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2622,7 +2620,7 @@ type Member struct {
 	Removed bool   `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
 	// An encoded EtcdPort. Empty if the node has none, or has not reported it.
 	EtcdPort []byte `protobuf:"bytes,7,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
-	// The node has stopped reporting to the meta leader. Not from releases up to 0.5.0.
+	// The node has stopped reporting to the meta leader.
 	Down bool `protobuf:"varint,8,opt,name=down,proto3" json:"down,omitempty"`
 	// Of a removed node: the certificates of its pod that were issued until this time, in Unix seconds, are shut out.
 	IssuedS       uint64 `protobuf:"varint,9,opt,name=issued_s,json=issuedS,proto3" json:"issued_s,omitempty"`
@@ -4559,12 +4557,10 @@ func (x *ListEventsRequest) GetTopic() string {
 }
 
 type ListEventsResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Events []*ClusterEvent        `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	// The cluster version is below 4, so the list has only jobs and backups.
-	UpgradePending bool `protobuf:"varint,2,opt,name=upgrade_pending,json=upgradePending,proto3" json:"upgrade_pending,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Events        []*ClusterEvent        `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListEventsResponse) Reset() {
@@ -4602,13 +4598,6 @@ func (x *ListEventsResponse) GetEvents() []*ClusterEvent {
 		return x.Events
 	}
 	return nil
-}
-
-func (x *ListEventsResponse) GetUpgradePending() bool {
-	if x != nil {
-		return x.UpgradePending
-	}
-	return false
 }
 
 type ClusterEvent struct {
@@ -9585,7 +9574,7 @@ type PeerProbe struct {
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// Of the quickest call.
 	RoundTripMicros uint64 `protobuf:"varint,4,opt,name=round_trip_micros,json=roundTripMicros,proto3" json:"round_trip_micros,omitempty"`
-	// The peer's wall clock less the node's own, right to half the round trip. Absent: the peer runs an older release.
+	// The peer's wall clock less the node's own, right to half the round trip. Absent: the peer has not responded.
 	ClockOffsetMicros *int64 `protobuf:"zigzag64,5,opt,name=clock_offset_micros,json=clockOffsetMicros,proto3,oneof" json:"clock_offset_micros,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -10502,10 +10491,9 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\abuckets\x18\x03 \x03(\x04R\abuckets\"?\n" +
 	"\x11ListEventsRequest\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x14\n" +
-	"\x05topic\x18\x02 \x01(\tR\x05topic\"n\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\"\\\n" +
 	"\x12ListEventsResponse\x12/\n" +
-	"\x06events\x18\x01 \x03(\v2\x17.shardd.v1.ClusterEventR\x06events\x12'\n" +
-	"\x0fupgrade_pending\x18\x02 \x01(\bR\x0eupgradePending\"\x9b\x01\n" +
+	"\x06events\x18\x01 \x03(\v2\x17.shardd.v1.ClusterEventR\x06eventsJ\x04\b\x02\x10\x03R\x0fupgrade_pending\"\x9b\x01\n" +
 	"\fClusterEvent\x12\x17\n" +
 	"\aunix_ms\x18\x01 \x01(\x04R\x06unixMs\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x18\n" +

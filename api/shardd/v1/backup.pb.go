@@ -633,8 +633,10 @@ type BackupCatalog struct {
 	// The timelines that the cluster has left, the oldest first. This is for the nodes, and may change with any release.
 	PastTimelines []*PastTimeline `protobuf:"bytes,6,rep,name=past_timelines,json=pastTimelines,proto3" json:"past_timelines,omitempty"`
 	// The branch of the cluster's new backups, as in BackupInfo, and the one before it.
-	Branch        string `protobuf:"bytes,7,opt,name=branch,proto3" json:"branch,omitempty"`
-	ParentBranch  string `protobuf:"bytes,8,opt,name=parent_branch,json=parentBranch,proto3" json:"parent_branch,omitempty"`
+	Branch       string `protobuf:"bytes,7,opt,name=branch,proto3" json:"branch,omitempty"`
+	ParentBranch string `protobuf:"bytes,8,opt,name=parent_branch,json=parentBranch,proto3" json:"parent_branch,omitempty"`
+	// The unfinished restores. Only BackupStatus has them.
+	Restores      []*ReplayState `protobuf:"bytes,9,rep,name=restores,proto3" json:"restores,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -723,6 +725,13 @@ func (x *BackupCatalog) GetParentBranch() string {
 		return x.ParentBranch
 	}
 	return ""
+}
+
+func (x *BackupCatalog) GetRestores() []*ReplayState {
+	if x != nil {
+		return x.Restores
+	}
+	return nil
 }
 
 type PastTimeline struct {
@@ -3191,7 +3200,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"lastGoodMs\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\v \x01(\tR\tlastError\"\xf6\x02\n" +
+	"last_error\x18\v \x01(\tR\tlastError\"\xaa\x03\n" +
 	"\rBackupCatalog\x12(\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
@@ -3201,7 +3210,8 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\astandby\x18\x05 \x01(\v2\x16.shardd.v1.ReplayStateR\astandby\x12>\n" +
 	"\x0epast_timelines\x18\x06 \x03(\v2\x17.shardd.v1.PastTimelineR\rpastTimelines\x12\x16\n" +
 	"\x06branch\x18\a \x01(\tR\x06branch\x12#\n" +
-	"\rparent_branch\x18\b \x01(\tR\fparentBranch\"\xa1\x01\n" +
+	"\rparent_branch\x18\b \x01(\tR\fparentBranch\x122\n" +
+	"\brestores\x18\t \x03(\v2\x16.shardd.v1.ReplayStateR\brestores\"\xa1\x01\n" +
 	"\fPastTimeline\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x14\n" +
@@ -3494,58 +3504,59 @@ var file_shardd_v1_backup_proto_depIdxs = []int32{
 	7,  // 6: shardd.v1.BackupCatalog.archive:type_name -> shardd.v1.ArchiveState
 	40, // 7: shardd.v1.BackupCatalog.standby:type_name -> shardd.v1.ReplayState
 	6,  // 8: shardd.v1.BackupCatalog.past_timelines:type_name -> shardd.v1.PastTimeline
-	1,  // 9: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
-	8,  // 10: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
-	1,  // 11: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
-	2,  // 12: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 13: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 14: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
-	5,  // 15: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
-	9,  // 16: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
-	22, // 17: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
-	9,  // 18: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
-	22, // 19: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
-	4,  // 20: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 21: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 22: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	1,  // 23: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
-	30, // 24: shardd.v1.PollArchiveResponse.keys:type_name -> shardd.v1.CheckBackupLocationResponse
-	37, // 25: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
-	41, // 26: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
-	37, // 27: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
-	10, // 28: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
-	12, // 29: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
-	14, // 30: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
-	16, // 31: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
-	18, // 32: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
-	20, // 33: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
-	23, // 34: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
-	25, // 35: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
-	27, // 36: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
-	29, // 37: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
-	31, // 38: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
-	32, // 39: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
-	35, // 40: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
-	38, // 41: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
-	11, // 42: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
-	13, // 43: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
-	15, // 44: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
-	17, // 45: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
-	19, // 46: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
-	21, // 47: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
-	24, // 48: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
-	26, // 49: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
-	28, // 50: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
-	30, // 51: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
-	34, // 52: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
-	33, // 53: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
-	36, // 54: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
-	39, // 55: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
-	42, // [42:56] is the sub-list for method output_type
-	28, // [28:42] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	40, // 9: shardd.v1.BackupCatalog.restores:type_name -> shardd.v1.ReplayState
+	1,  // 10: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
+	8,  // 11: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
+	1,  // 12: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
+	2,  // 13: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 14: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 15: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
+	5,  // 16: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
+	9,  // 17: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
+	22, // 18: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
+	9,  // 19: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
+	22, // 20: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
+	4,  // 21: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 22: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 23: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	1,  // 24: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
+	30, // 25: shardd.v1.PollArchiveResponse.keys:type_name -> shardd.v1.CheckBackupLocationResponse
+	37, // 26: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
+	41, // 27: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
+	37, // 28: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
+	10, // 29: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
+	12, // 30: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
+	14, // 31: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
+	16, // 32: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
+	18, // 33: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
+	20, // 34: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
+	23, // 35: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
+	25, // 36: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
+	27, // 37: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
+	29, // 38: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
+	31, // 39: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
+	32, // 40: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
+	35, // 41: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
+	38, // 42: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
+	11, // 43: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
+	13, // 44: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
+	15, // 45: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
+	17, // 46: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
+	19, // 47: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
+	21, // 48: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
+	24, // 49: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
+	26, // 50: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
+	28, // 51: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
+	30, // 52: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
+	34, // 53: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
+	33, // 54: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
+	36, // 55: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
+	39, // 56: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
+	43, // [43:57] is the sub-list for method output_type
+	29, // [29:43] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_backup_proto_init() }

@@ -378,7 +378,7 @@ type RecallResponse struct {
 	// Of the node that asks.
 	Remembered *Memory `protobuf:"bytes,2,opt,name=remembered,proto3" json:"remembered,omitempty"`
 	Serving    bool    `protobuf:"varint,3,opt,name=serving,proto3" json:"serving,omitempty"`
-	// The nodes belong to two clusters with one id, and this one stays. Up to 0.5.0: most of its peers have accepted it.
+	// The nodes belong to two clusters with one id, and this one stays.
 	Confirmed bool `protobuf:"varint,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	// The node that asks was removed from the cluster.
 	Removed bool `protobuf:"varint,5,opt,name=removed,proto3" json:"removed,omitempty"`
@@ -769,7 +769,7 @@ type SnapshotReserve struct {
 	// recovery or rebalance.
 	Priority   string `protobuf:"bytes,4,opt,name=priority,proto3" json:"priority,omitempty"`
 	TotalBytes uint64 `protobuf:"varint,5,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
-	// Set if this follower sends the snapshot for the leader that meta names. Needs cluster version 6.
+	// Set if this follower sends the snapshot for the leader that meta names.
 	DelegateNode  uint64 `protobuf:"varint,6,opt,name=delegate_node,json=delegateNode,proto3" json:"delegate_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1575,7 +1575,7 @@ type JoinRequest struct {
 	Version     string                 `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
 	// Random, chosen once by the joining node: a repeated join gets the same node id.
 	Nonce []byte `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// The node's number, which its certificate names; 0: the next one. Older releases always give the next one.
+	// The node's number, which its certificate names; 0: the next one.
 	NodeId uint64 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The node has no store-key-file, not even the value "none". A cluster whose members all encrypt refuses it.
 	LacksStoreKey bool      `protobuf:"varint,7,opt,name=lacks_store_key,json=lacksStoreKey,proto3" json:"lacks_store_key,omitempty"`
@@ -1787,9 +1787,9 @@ type ReportRequest struct {
 	Load *Load  `protobuf:"bytes,22,opt,name=load,proto3" json:"load,omitempty"`
 	// Rises with every report of an incarnation: one that comes behind a later one is refused.
 	Number uint64 `protobuf:"varint,23,opt,name=number,proto3" json:"number,omitempty"`
-	// What the node keeps free of its disk: it takes no replicas that would go into it. 0: an older node, which does not say.
+	// What the node keeps free of its disk: it takes no replicas that would go into it.
 	DiskLowBytes uint64 `protobuf:"varint,24,opt,name=disk_low_bytes,json=diskLowBytes,proto3" json:"disk_low_bytes,omitempty"`
-	// The operator has not set disk-low. Releases up to 0.4.0 do not say.
+	// The operator has not set disk-low.
 	DiskLowIsDefault bool `protobuf:"varint,30,opt,name=disk_low_is_default,json=diskLowIsDefault,proto3" json:"disk_low_is_default,omitempty"`
 	// Version of the access document that the node has on disk; 0: none.
 	AccessVersion uint64    `protobuf:"varint,60,opt,name=access_version,json=accessVersion,proto3" json:"access_version,omitempty"`
@@ -1797,9 +1797,9 @@ type ReportRequest struct {
 	Tls           *TLS      `protobuf:"bytes,41,opt,name=tls,proto3" json:"tls,omitempty"`
 	// What the operator calls the node; empty: it has no name.
 	Name string `protobuf:"bytes,25,opt,name=name,proto3" json:"name,omitempty"`
-	// Absent from a report without replicas, and from a node of an older release.
+	// Absent from a report without replicas.
 	Contacts *Contacts `protobuf:"bytes,26,opt,name=contacts,proto3" json:"contacts,omitempty"`
-	// As in LookupRequest. If it is set, the leader responds with members instead of addresses, unfit and fenced.
+	// As in LookupRequest.
 	KnownMembers *uint64 `protobuf:"fixed64,31,opt,name=known_members,json=knownMembers,proto3,oneof" json:"known_members,omitempty"`
 	// As in Member.
 	EtcdPort      []byte `protobuf:"bytes,32,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
@@ -2314,10 +2314,6 @@ type ReportResponse struct {
 	MetaDescriptor []byte `protobuf:"bytes,5,opt,name=meta_descriptor,json=metaDescriptor,proto3" json:"meta_descriptor,omitempty"`
 	// What a drain keeps off the reporting node: none, leaders or replicas.
 	Draining string `protobuf:"bytes,6,opt,name=draining,proto3" json:"draining,omitempty"`
-	// Nodes that should be given no leaderships: drained, about to stop, short of disk space or unhealthy.
-	Unfit []uint64 `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`
-	// Nodes that are gone for good: the reporting node fences them.
-	Fenced []uint64 `protobuf:"varint,8,rep,packed,name=fenced,proto3" json:"fenced,omitempty"`
 	// Size at which shards split by the cluster's settings, or by the rule that allows the most; 0: none do; absent if
 	// the receiver does not know. At twice that leaders refuse writes that add bytes.
 	SplitBytes *uint64 `protobuf:"varint,9,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
@@ -2403,20 +2399,6 @@ func (x *ReportResponse) GetDraining() string {
 		return x.Draining
 	}
 	return ""
-}
-
-func (x *ReportResponse) GetUnfit() []uint64 {
-	if x != nil {
-		return x.Unfit
-	}
-	return nil
-}
-
-func (x *ReportResponse) GetFenced() []uint64 {
-	if x != nil {
-		return x.Fenced
-	}
-	return nil
 }
 
 func (x *ReportResponse) GetSplitBytes() uint64 {
@@ -5698,7 +5680,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\alagging\x18\x11 \x03(\x04R\alagging\x12\x18\n" +
 	"\arefusal\x18\x12 \x01(\tR\arefusal\x12\x1d\n" +
 	"\n" +
-	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\xcf\x04\n" +
+	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\xbc\x04\n" +
 	"\x0eReportResponse\x12F\n" +
 	"\taddresses\x18\x01 \x03(\v2(.shardd.v1.ReportResponse.AddressesEntryR\taddresses\x12\x1b\n" +
 	"\twant_full\x18\x02 \x01(\bR\bwantFull\x12\x1d\n" +
@@ -5706,9 +5688,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"not_leader\x18\x03 \x01(\bR\tnotLeader\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\x04R\x06leader\x12'\n" +
 	"\x0fmeta_descriptor\x18\x05 \x01(\fR\x0emetaDescriptor\x12\x1a\n" +
-	"\bdraining\x18\x06 \x01(\tR\bdraining\x12\x14\n" +
-	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12\x16\n" +
-	"\x06fenced\x18\b \x03(\x04R\x06fenced\x12$\n" +
+	"\bdraining\x18\x06 \x01(\tR\bdraining\x12$\n" +
 	"\vsplit_bytes\x18\t \x01(\x04H\x00R\n" +
 	"splitBytes\x88\x01\x01\x12*\n" +
 	"\x0esplit_requests\x18\n" +
@@ -5720,7 +5700,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0e\n" +
 	"\f_split_bytesB\x11\n" +
-	"\x0f_split_requests\"s\n" +
+	"\x0f_split_requestsJ\x04\b\a\x10\bJ\x04\b\b\x10\tR\x05unfitR\x06fenced\"s\n" +
 	"\x0eReplicaRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x19\n" +

@@ -1064,7 +1064,7 @@ const (
 // SnapshotService carries a shard's state from store to store. Stream opens a conversation that the sender leads.
 type SnapshotServiceClient interface {
 	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamRequest, StreamResponse], error)
-	// Delegate has a follower send a snapshot in its leader's name, for as long as the call lasts. Needs cluster version 6.
+	// Delegate has a follower send a snapshot in its leader's name, for as long as the call lasts.
 	Delegate(ctx context.Context, in *DelegateRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DelegateResponse], error)
 }
 
@@ -1115,7 +1115,7 @@ type SnapshotService_DelegateClient = grpc.ServerStreamingClient[DelegateRespons
 // SnapshotService carries a shard's state from store to store. Stream opens a conversation that the sender leads.
 type SnapshotServiceServer interface {
 	Stream(grpc.BidiStreamingServer[StreamRequest, StreamResponse]) error
-	// Delegate has a follower send a snapshot in its leader's name, for as long as the call lasts. Needs cluster version 6.
+	// Delegate has a follower send a snapshot in its leader's name, for as long as the call lasts.
 	Delegate(*DelegateRequest, grpc.ServerStreamingServer[DelegateResponse]) error
 	mustEmbedUnimplementedSnapshotServiceServer()
 }

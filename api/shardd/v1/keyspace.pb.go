@@ -41,7 +41,7 @@ type KeyspaceInfo struct {
 	HistoryAgeMs int64 `protobuf:"varint,9,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
 	// The node that last took over the ordering of writes, or 0.
 	SequencerNode uint64 `protobuf:"varint,10,opt,name=sequencer_node,json=sequencerNode,proto3" json:"sequencer_node,omitempty"`
-	// The limits on one request that are in effect. Nodes of older releases leave them 0.
+	// The limits on one request that are in effect.
 	MaxTxnOps       int64 `protobuf:"varint,11,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
 	MaxRequestBytes int64 `protobuf:"varint,12,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -171,9 +171,6 @@ type CreateKeyspaceRequest struct {
 	// 0 means that nothing is compacted for its age. Otherwise it is at least a second.
 	HistoryAgeMs int64 `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
 	// Bounds the comparisons of a transaction, and the operations of each branch. It is at most 4,096, and 0 means 128.
-	//
-	// Other values than the defaults of this field and the next need cluster version 5. A node of an older release ignores both
-	// fields, so check the cluster version first.
 	MaxTxnOps int64 `protobuf:"varint,4,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
 	// Bounds a request that writes. It is from 1 KiB to 3 MiB, and 0 means 1.5 MiB.
 	MaxRequestBytes int64 `protobuf:"varint,5,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`

@@ -36,7 +36,7 @@ const (
 // admins, and any node responds. Every call may be repeated after a failure.
 type KeyspaceServiceClient interface {
 	// CreateKeyspace creates an empty keyspace. It changes nothing if an active keyspace with that name and those limits exists.
-	// ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the cluster version is below 4.
+	// ALREADY_EXISTS: another keyspace has the name.
 	CreateKeyspace(ctx context.Context, in *CreateKeyspaceRequest, opts ...grpc.CallOption) (*CreateKeyspaceResponse, error)
 	// ListKeyspaces describes all keyspaces in any state, in the order of their names.
 	ListKeyspaces(ctx context.Context, in *ListKeyspacesRequest, opts ...grpc.CallOption) (*ListKeyspacesResponse, error)
@@ -138,7 +138,7 @@ func (c *keyspaceServiceClient) DeleteKeyspace(ctx context.Context, in *DeleteKe
 // admins, and any node responds. Every call may be repeated after a failure.
 type KeyspaceServiceServer interface {
 	// CreateKeyspace creates an empty keyspace. It changes nothing if an active keyspace with that name and those limits exists.
-	// ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the cluster version is below 4.
+	// ALREADY_EXISTS: another keyspace has the name.
 	CreateKeyspace(context.Context, *CreateKeyspaceRequest) (*CreateKeyspaceResponse, error)
 	// ListKeyspaces describes all keyspaces in any state, in the order of their names.
 	ListKeyspaces(context.Context, *ListKeyspacesRequest) (*ListKeyspacesResponse, error)

@@ -32,8 +32,7 @@ type BeginKeyspaceImportRequest struct {
 	// They apply to the requests of clients, and not to the imported keys.
 	MaxTxnOps       int64 `protobuf:"varint,5,opt,name=max_txn_ops,json=maxTxnOps,proto3" json:"max_txn_ops,omitempty"`
 	MaxRequestBytes int64 `protobuf:"varint,6,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
-	// The users and roles of the source, if it has any. They need cluster version 5. A node of an older release ignores this field, so
-	// check the cluster version first.
+	// The users and roles of the source, if it has any.
 	Users         *KeyspaceUsers `protobuf:"bytes,7,opt,name=users,proto3" json:"users,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -34,14 +34,13 @@ const (
 // responds. Every call may be repeated after a failure.
 type KeyspaceImportServiceClient interface {
 	// BeginKeyspaceImport creates a keyspace in the state loading, in which it serves nothing. It replaces a keyspace that is in that
-	// state already, unless that import follows its source. ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the
-	// cluster version is below 4.
+	// state already, unless that import follows its source. ALREADY_EXISTS: another keyspace has the name.
 	BeginKeyspaceImport(ctx context.Context, in *BeginKeyspaceImportRequest, opts ...grpc.CallOption) (*BeginKeyspaceImportResponse, error)
 	// LoadKeyspace stores the next leases and keys atomically. The calls of one import must follow each other.
 	// FAILED_PRECONDITION: the keyspace was deleted, or another import has replaced it.
 	LoadKeyspace(ctx context.Context, in *LoadKeyspaceRequest, opts ...grpc.CallOption) (*LoadKeyspaceResponse, error)
 	// UpdateKeyspaceImport takes the place of LoadKeyspace in an import that follows a running source. It changes keys, leases, users
-	// and limits atomically with the position in the source. It needs cluster version 7. ABORTED: the offset is out of date, perhaps
+	// and limits atomically with the position in the source. ABORTED: the offset is out of date, perhaps
 	// because an earlier attempt of this call has succeeded. The caller then continues from the result of DescribeKeyspaceImport.
 	UpdateKeyspaceImport(ctx context.Context, in *UpdateKeyspaceImportRequest, opts ...grpc.CallOption) (*UpdateKeyspaceImportResponse, error)
 	// DescribeKeyspaceImport returns the state of an import that has had an update, even after its end. NOT_FOUND: there is none.
@@ -116,14 +115,13 @@ func (c *keyspaceImportServiceClient) FinishKeyspaceImport(ctx context.Context, 
 // responds. Every call may be repeated after a failure.
 type KeyspaceImportServiceServer interface {
 	// BeginKeyspaceImport creates a keyspace in the state loading, in which it serves nothing. It replaces a keyspace that is in that
-	// state already, unless that import follows its source. ALREADY_EXISTS: another keyspace has the name. FAILED_PRECONDITION: the
-	// cluster version is below 4.
+	// state already, unless that import follows its source. ALREADY_EXISTS: another keyspace has the name.
 	BeginKeyspaceImport(context.Context, *BeginKeyspaceImportRequest) (*BeginKeyspaceImportResponse, error)
 	// LoadKeyspace stores the next leases and keys atomically. The calls of one import must follow each other.
 	// FAILED_PRECONDITION: the keyspace was deleted, or another import has replaced it.
 	LoadKeyspace(context.Context, *LoadKeyspaceRequest) (*LoadKeyspaceResponse, error)
 	// UpdateKeyspaceImport takes the place of LoadKeyspace in an import that follows a running source. It changes keys, leases, users
-	// and limits atomically with the position in the source. It needs cluster version 7. ABORTED: the offset is out of date, perhaps
+	// and limits atomically with the position in the source. ABORTED: the offset is out of date, perhaps
 	// because an earlier attempt of this call has succeeded. The caller then continues from the result of DescribeKeyspaceImport.
 	UpdateKeyspaceImport(context.Context, *UpdateKeyspaceImportRequest) (*UpdateKeyspaceImportResponse, error)
 	// DescribeKeyspaceImport returns the state of an import that has had an update, even after its end. NOT_FOUND: there is none.

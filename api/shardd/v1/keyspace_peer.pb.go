@@ -43,7 +43,7 @@ const (
 	SequencerCall_KIND_LEASE_SILENCES SequencerCall_Kind = 11
 	// HistoryHold, in both directions.
 	SequencerCall_KIND_HOLD_HISTORY SequencerCall_Kind = 12
-	// KeyspaceUsers, and an AuthStatusResponse with only a header. ABORTED: the version is not the next one. It needs cluster version 5.
+	// KeyspaceUsers, and an AuthStatusResponse with only a header. ABORTED: the version is not the next one.
 	SequencerCall_KIND_SET_USERS SequencerCall_Kind = 13
 )
 
@@ -455,12 +455,11 @@ func (x *SequencerReply) GetNotSequencer() bool {
 
 // KeyspaceLimits changes the limits of a keyspace. A field that is not set keeps its value.
 type KeyspaceLimits struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	QuotaBytes   *int64                 `protobuf:"varint,1,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
-	HistoryAgeMs *int64                 `protobuf:"varint,2,opt,name=history_age_ms,json=historyAgeMs,proto3,oneof" json:"history_age_ms,omitempty"`
-	// Other values than 0 need cluster version 5.
-	MaxTxnOps       *int64 `protobuf:"varint,3,opt,name=max_txn_ops,json=maxTxnOps,proto3,oneof" json:"max_txn_ops,omitempty"`
-	MaxRequestBytes *int64 `protobuf:"varint,4,opt,name=max_request_bytes,json=maxRequestBytes,proto3,oneof" json:"max_request_bytes,omitempty"`
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	QuotaBytes      *int64                 `protobuf:"varint,1,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	HistoryAgeMs    *int64                 `protobuf:"varint,2,opt,name=history_age_ms,json=historyAgeMs,proto3,oneof" json:"history_age_ms,omitempty"`
+	MaxTxnOps       *int64                 `protobuf:"varint,3,opt,name=max_txn_ops,json=maxTxnOps,proto3,oneof" json:"max_txn_ops,omitempty"`
+	MaxRequestBytes *int64                 `protobuf:"varint,4,opt,name=max_request_bytes,json=maxRequestBytes,proto3,oneof" json:"max_request_bytes,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }

@@ -153,7 +153,7 @@ type RestoreRequest struct {
 	// Only check the manifest, the target, and that the nodes can find the files of the backup.
 	DryRun bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// If a keyspace of the backup exists in the cluster, replace it. It serves requests until its replacement has passed a check, and
-	// a failure leaves it as it was. This needs cluster version 5.
+	// a failure leaves it as it was.
 	ReplaceKeyspaces bool `protobuf:"varint,7,opt,name=replace_keyspaces,json=replaceKeyspaces,proto3" json:"replace_keyspaces,omitempty"`
 	// If a keyspace of the backup exists in the cluster, leave it as it is and restore the rest. Without this field or
 	// replace_keyspaces, such a keyspace fails the call with ALREADY_EXISTS.
@@ -163,10 +163,9 @@ type RestoreRequest struct {
 	// Also apply the backup's cluster settings and placement rules before the rows, and its access document after them. Only a
 	// backup of all keys has them, and no prefix may be given. The call fails with FAILED_PRECONDITION before it changes anything if
 	// the backup has none, if the nodes cannot satisfy the rules, if the caller would not stay an admin, or if a revocation would be
-	// undone. A node of an older release ignores this field, so check it in the first response.
+	// undone.
 	WithConfiguration bool `protobuf:"varint,10,opt,name=with_configuration,json=withConfiguration,proto3" json:"with_configuration,omitempty"`
-	// Restore a point of the archive: "latest", the last one up to a time in RFC 3339, TIMELINE or TIMELINE/ROUND. This field and
-	// follow need cluster version 5. A node of an older release ignores them, so check the cluster version first.
+	// Restore a point of the archive: "latest", the last one up to a time in RFC 3339, TIMELINE or TIMELINE/ROUND.
 	At string `protobuf:"bytes,11,opt,name=at,proto3" json:"at,omitempty"`
 	// Make the cluster a standby for the target. The call ends when the first restore point is reached, and the cluster then goes on
 	// replaying the archive until Promote.
@@ -337,7 +336,7 @@ type RestoreResponse struct {
 	KeptKeyspaces []string `protobuf:"bytes,15,rep,name=kept_keyspaces,json=keptKeyspaces,proto3" json:"kept_keyspaces,omitempty"`
 	// What the operator has to know or do after the restore.
 	Notes []string `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
-	// The node has understood with_configuration in the request.
+	// As in the request.
 	WithConfiguration bool `protobuf:"varint,17,opt,name=with_configuration,json=withConfiguration,proto3" json:"with_configuration,omitempty"`
 	// What the configuration of the backup changes in the cluster, one line each.
 	ConfigurationChanges []string `protobuf:"bytes,18,rep,name=configuration_changes,json=configurationChanges,proto3" json:"configuration_changes,omitempty"`

@@ -38,7 +38,8 @@ type RestoreServiceClient interface {
 	// has all its rows keeps them. It may be repeated. NOT_FOUND: there is no such restore.
 	AbandonRestore(ctx context.Context, in *AbandonRestoreRequest, opts ...grpc.CallOption) (*AbandonRestoreResponse, error)
 	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
-	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot read the archive.
+	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot reach the newest
+	// restore point of its source.
 	Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error)
 }
 
@@ -103,7 +104,8 @@ type RestoreServiceServer interface {
 	// has all its rows keeps them. It may be repeated. NOT_FOUND: there is no such restore.
 	AbandonRestore(context.Context, *AbandonRestoreRequest) (*AbandonRestoreResponse, error)
 	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
-	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot read the archive.
+	// repeated, and the promotion goes on if the call ends. FAILED_PRECONDITION: the cluster is no standby, or cannot reach the newest
+	// restore point of its source.
 	Promote(context.Context, *PromoteRequest) (*PromoteResponse, error)
 	mustEmbedUnimplementedRestoreServiceServer()
 }

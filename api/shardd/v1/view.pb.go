@@ -433,7 +433,7 @@ type ScanViewResponse struct {
 	Rows  []*Row                 `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
 	// Set if more rows may follow, even after an empty page: the start of the next page, or its end in a reverse scan.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	// True if the rows carry their expiry times. A node of an older release ignores with_expiry in the request.
+	// True if the rows carry their expiry times.
 	WithExpiry    bool `protobuf:"varint,3,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -831,11 +831,11 @@ type SurveyShardsRequest struct {
 	Ranges []*ViewRange           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The principal whose quota of views the copy would count against, if any.
 	Principal string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
-	// If set, the node reserves the shards for this view, and describes them fully. Needs cluster version 5.
+	// The view for which the node reserves the shards.
 	ViewId string `protobuf:"bytes,3,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	// With view_id: the parts of the ranges in which to look for shards.
+	// The parts of the ranges in which to look for shards.
 	Missing []*ViewRange `protobuf:"bytes,4,rep,name=missing,proto3" json:"missing,omitempty"`
-	// With view_id: how much longer than usual the reservation may last, because the cluster is large. Older releases ignore it.
+	// How much longer than usual the reservation may last, because the cluster is large.
 	ExtraMs       uint32 `protobuf:"varint,5,opt,name=extra_ms,json=extraMs,proto3" json:"extra_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -984,7 +984,7 @@ type HeldShard struct {
 	// Nodes whose Raft logs reach the index.
 	CaughtUp []uint64    `protobuf:"varint,3,rep,packed,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
 	Parts    []*HeldPart `protobuf:"bytes,4,rep,name=parts,proto3" json:"parts,omitempty"`
-	// The shard's timestamp at the index. Older releases do not report it.
+	// The shard's timestamp at the index.
 	Stamp         uint64 `protobuf:"varint,5,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1116,9 +1116,9 @@ type HoldShardsRequest struct {
 	Ranges []*ViewRange           `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The time after which the write pause ends automatically. 0 means the maximum.
 	LimitUs uint32 `protobuf:"varint,3,opt,name=limit_us,json=limitUs,proto3" json:"limit_us,omitempty"`
-	// Pause the shards that the survey has reserved, and report only those that were written since. Needs cluster version 5.
+	// Always true; nodes of 0.6.0 require it.
 	Reserved bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
-	// With reserved: copy those shards now, and keep the node's followers from applying entries until PinShards.
+	// Copy the reserved shards now, and keep the node's followers from applying entries until PinShards.
 	Copy bool `protobuf:"varint,5,opt,name=copy,proto3" json:"copy,omitempty"`
 	// The principal whose quota of views the copy counts against, if any.
 	Principal     string `protobuf:"bytes,6,opt,name=principal,proto3" json:"principal,omitempty"`
@@ -1199,8 +1199,9 @@ func (x *HoldShardsRequest) GetPrincipal() string {
 }
 
 type HoldShardsResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Shards []*HeldShard           `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The reserved shards that were written since the survey.
+	Shards []*HeldShard `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
 	// As in SurveyShardsResponse.
 	Reservation uint64 `protobuf:"varint,2,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// The node has a copy of the shards that it has reserved.
@@ -1324,12 +1325,13 @@ func (x *ShardPosition) GetWait() bool {
 type PinShardsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	Shards []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
+	// The shards that the node follows.
+	Shards []*ShardPosition `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
 	// The principal whose quota of views the copy counts against, if any.
 	Principal string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
-	// The write pause has ended, and the shards are those that the node follows. Needs cluster version 5.
+	// Always true; nodes of 0.6.0 require it.
 	Reserved bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
-	// With reserved: the node has reported a copy of the shards that it leads. The call fails if that copy is gone.
+	// The node has reported a copy of the shards that it leads. The call fails if that copy is gone.
 	LeadersCopied bool `protobuf:"varint,5,opt,name=leaders_copied,json=leadersCopied,proto3" json:"leaders_copied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1447,8 +1449,7 @@ func (x *PinShardsResponse) GetShardIds() []uint64 {
 type ReleaseShardsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	Shards []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
-	// Release the reserved shards, which need not be listed. Needs cluster version 5.
+	// Always true; nodes of 0.6.0 require it.
 	Reserved      bool `protobuf:"varint,3,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1489,13 +1490,6 @@ func (x *ReleaseShardsRequest) GetViewId() string {
 		return x.ViewId
 	}
 	return ""
-}
-
-func (x *ReleaseShardsRequest) GetShards() []*ShardPosition {
-	if x != nil {
-		return x.Shards
-	}
-	return nil
 }
 
 func (x *ReleaseShardsRequest) GetReserved() bool {
@@ -1561,7 +1555,7 @@ type ViewPlan struct {
 	Shards []*ViewShard `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
 	// Only of a cut: the time at which all its shards were paused, in Unix milliseconds, rounded up.
 	MomentMs uint64 `protobuf:"varint,7,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
-	// Set if each node has only a part of the plan, with the shards of its copy: the number of all shards. Needs cluster version 6.
+	// Set if each node has only a part of the plan, with the shards of its copy: the number of all shards.
 	TotalShards uint32 `protobuf:"varint,8,opt,name=total_shards,json=totalShards,proto3" json:"total_shards,omitempty"`
 	// With total_shards: the nodes that have parts. Empty if they are many.
 	Nodes         []uint64 `protobuf:"varint,9,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
@@ -1673,7 +1667,7 @@ type ViewShard struct {
 	Parts []*CountedPart `protobuf:"bytes,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	// The shard's timestamp. Only a cut without copies has it.
 	Stamp uint64 `protobuf:"varint,6,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The shard's position in the whole plan of a view. Older releases do not set it.
+	// The shard's position in the whole plan of a view.
 	Position      uint32 `protobuf:"varint,7,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2039,7 +2033,7 @@ func (x *FetchPlanResponse) GetPlan() *ViewPlan {
 }
 
 // One of the two is set.
-// ReadCopyRequest has one of its fields. Walk and describe need cluster version 5.
+// ReadCopyRequest has one of its fields.
 type ReadCopyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Get   *GetInViewRequest      `protobuf:"bytes,1,opt,name=get,proto3" json:"get,omitempty"`
@@ -2750,11 +2744,10 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\breserved\x18\x04 \x01(\bR\breserved\x12%\n" +
 	"\x0eleaders_copied\x18\x05 \x01(\bR\rleadersCopied\"0\n" +
 	"\x11PinShardsResponse\x12\x1b\n" +
-	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"}\n" +
+	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"Q\n" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
-	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
-	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1a\n" +
-	"\breserved\x18\x03 \x01(\bR\breserved\"0\n" +
+	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x1a\n" +
+	"\breserved\x18\x03 \x01(\bR\breservedJ\x04\b\x02\x10\x03\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +
 	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xa0\x02\n" +
 	"\bViewPlan\x12\x17\n" +
@@ -2926,58 +2919,57 @@ var file_shardd_v1_view_proto_depIdxs = []int32{
 	0,  // 11: shardd.v1.HoldShardsRequest.ranges:type_name -> shardd.v1.ViewRange
 	16, // 12: shardd.v1.HoldShardsResponse.shards:type_name -> shardd.v1.HeldShard
 	20, // 13: shardd.v1.PinShardsRequest.shards:type_name -> shardd.v1.ShardPosition
-	20, // 14: shardd.v1.ReleaseShardsRequest.shards:type_name -> shardd.v1.ShardPosition
-	0,  // 15: shardd.v1.ViewPlan.ranges:type_name -> shardd.v1.ViewRange
-	26, // 16: shardd.v1.ViewPlan.shards:type_name -> shardd.v1.ViewShard
-	27, // 17: shardd.v1.ViewShard.parts:type_name -> shardd.v1.CountedPart
-	25, // 18: shardd.v1.PublishPlanRequest.plan:type_name -> shardd.v1.ViewPlan
-	25, // 19: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
-	3,  // 20: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
-	5,  // 21: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
-	5,  // 22: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
-	35, // 23: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
-	4,  // 24: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
-	6,  // 25: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
-	34, // 26: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
-	36, // 27: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
-	13, // 28: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
-	1,  // 29: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
-	3,  // 30: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
-	5,  // 31: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
-	7,  // 32: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
-	9,  // 33: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
-	11, // 34: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
-	14, // 35: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
-	18, // 36: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
-	21, // 37: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
-	23, // 38: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
-	28, // 39: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
-	30, // 40: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
-	32, // 41: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
-	37, // 42: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
-	39, // 43: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
-	41, // 44: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
-	2,  // 45: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
-	4,  // 46: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
-	6,  // 47: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
-	8,  // 48: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
-	10, // 49: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
-	12, // 50: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
-	15, // 51: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
-	19, // 52: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
-	22, // 53: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
-	24, // 54: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
-	29, // 55: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
-	31, // 56: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
-	33, // 57: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
-	38, // 58: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
-	40, // 59: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
-	42, // 60: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
-	45, // [45:61] is the sub-list for method output_type
-	29, // [29:45] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	0,  // 14: shardd.v1.ViewPlan.ranges:type_name -> shardd.v1.ViewRange
+	26, // 15: shardd.v1.ViewPlan.shards:type_name -> shardd.v1.ViewShard
+	27, // 16: shardd.v1.ViewShard.parts:type_name -> shardd.v1.CountedPart
+	25, // 17: shardd.v1.PublishPlanRequest.plan:type_name -> shardd.v1.ViewPlan
+	25, // 18: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
+	3,  // 19: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
+	5,  // 20: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
+	5,  // 21: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
+	35, // 22: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
+	4,  // 23: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
+	6,  // 24: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
+	34, // 25: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
+	36, // 26: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
+	13, // 27: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
+	1,  // 28: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
+	3,  // 29: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
+	5,  // 30: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
+	7,  // 31: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
+	9,  // 32: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
+	11, // 33: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
+	14, // 34: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
+	18, // 35: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
+	21, // 36: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
+	23, // 37: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
+	28, // 38: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
+	30, // 39: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
+	32, // 40: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
+	37, // 41: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
+	39, // 42: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
+	41, // 43: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
+	2,  // 44: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
+	4,  // 45: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
+	6,  // 46: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
+	8,  // 47: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
+	10, // 48: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
+	12, // 49: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
+	15, // 50: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
+	19, // 51: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
+	22, // 52: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
+	24, // 53: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
+	29, // 54: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
+	31, // 55: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
+	33, // 56: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
+	38, // 57: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
+	40, // 58: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
+	42, // 59: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
+	44, // [44:60] is the sub-list for method output_type
+	28, // [28:44] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_view_proto_init() }

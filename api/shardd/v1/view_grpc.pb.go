@@ -365,7 +365,7 @@ const (
 //
 // ViewPeerService has the calls between nodes that implement views (docs/design/views.md). It is not for clients.
 type ViewPeerServiceClient interface {
-	// SurveyShards reports the shards whose writes the node could pause, and when it could do so. It can also reserve them.
+	// SurveyShards reserves the shards that the node leads, describes them, and says when it could pause their writes.
 	SurveyShards(ctx context.Context, in *SurveyShardsRequest, opts ...grpc.CallOption) (*SurveyShardsResponse, error)
 	// HoldShards pauses writes to the shards that the node leads, and responds once their committed entries are applied.
 	HoldShards(ctx context.Context, in *HoldShardsRequest, opts ...grpc.CallOption) (*HoldShardsResponse, error)
@@ -501,7 +501,7 @@ func (c *viewPeerServiceClient) ListCopies(ctx context.Context, in *ListCopiesRe
 //
 // ViewPeerService has the calls between nodes that implement views (docs/design/views.md). It is not for clients.
 type ViewPeerServiceServer interface {
-	// SurveyShards reports the shards whose writes the node could pause, and when it could do so. It can also reserve them.
+	// SurveyShards reserves the shards that the node leads, describes them, and says when it could pause their writes.
 	SurveyShards(context.Context, *SurveyShardsRequest) (*SurveyShardsResponse, error)
 	// HoldShards pauses writes to the shards that the node leads, and responds once their committed entries are applied.
 	HoldShards(context.Context, *HoldShardsRequest) (*HoldShardsResponse, error)
