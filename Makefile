@@ -33,7 +33,7 @@ simulate: ## random clusters under random faults, in virtual time, for MINUTES o
 	SHARDD_TORTURE=$(MINUTES) go test -tags invariants -count 1 -timeout 0 -v -run TestSimulation ./e2e/simulator
 
 test-console: ## the web console in Chromium, with screenshots in build/console; a few minutes
-	go test -C tools/browser -count 1 -v .
+	go test -C node/internal/port/console/browser -count 1 -v .
 
 test-s3: ## backups against a real S3 server on loopback; needs minio on PATH
 	@command -v minio >/dev/null || { echo "the MinIO server (minio) is not on PATH"; exit 1; }
@@ -45,7 +45,7 @@ test-etcd: ## keyspaces against a real etcd, Kubernetes' storage tests and etcd'
 
 test-etcd-programs: ## etcdctl, Kubernetes, RabbitMQ, Patroni and Vault on a keyspace, and nginx as a proxy; a test fails if its programs are not on PATH
 	@command -v nginx >/dev/null || { echo "nginx is not on PATH: install it to run these tests"; exit 1; }
-	go test -count 1 -v -run Nginx ./node/internal/httpapi
+	go test -count 1 -v -run Nginx ./node/internal/port/httpapi
 	SHARDD_E2E=programs go test -count 1 -timeout 30m -v ./e2e/programs $(ARGS)
 
 LANGUAGES = build/languages

@@ -15,7 +15,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 func openFake(t testing.TB, n *fakeNode, opts ...client.Option) *client.DB {

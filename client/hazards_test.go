@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // swallower forwards connections until it is told to swallow what passes over those that are open: they stay open,

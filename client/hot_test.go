@@ -13,7 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // Batches and transactions on hot keys. The two shards have different leaders, and a batch over both takes two round trips

@@ -8,7 +8,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // The node that leads the meta shard hangs, and operations have 400 ms. Shards that other nodes lead go on serving, both for a

@@ -12,8 +12,8 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // startForIntents is startTwoLeaders with ceilings that are ahead, so that reads log nothing.

@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/transport"
 )

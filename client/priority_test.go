@@ -15,7 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/transport"
 )
 

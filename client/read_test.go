@@ -11,8 +11,8 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
 

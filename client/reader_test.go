@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // readAbsentKeys reads keys whose conditions take the given multiple of the limit of a commit.

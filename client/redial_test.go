@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/transport"
 )
 

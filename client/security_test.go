@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/transport"
 )
 

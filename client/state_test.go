@@ -20,8 +20,8 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
 

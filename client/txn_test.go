@@ -15,7 +15,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // Each case has a prefix of its own, with shards that begin at its keys "h" and "p".

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // Disks fill up: first that of one node, which hands its leaderships over and at last takes no appends any more, then

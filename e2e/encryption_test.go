@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/engine"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const secretMarker = "Qz7-marker-of-a-secret"

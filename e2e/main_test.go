@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 const modeEnv = "SHARDD_E2E"

@@ -17,8 +17,8 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/sysinfo"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 const (

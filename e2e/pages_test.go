@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // TestThePageOnSecurityWorksAsPrinted types every command of the page into one shell, in a folder with the binaries.

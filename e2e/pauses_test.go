@@ -11,8 +11,8 @@ import (
 
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/sysinfo"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // leaseLength is the default of the time for which stores promise each other support.

@@ -13,8 +13,8 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/sysinfo"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // splitMergeRounds is the result of many rounds of {split, write, merge}; a run that was interrupted goes on after the

@@ -13,7 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const sharedLow = 32 * mib

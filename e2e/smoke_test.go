@@ -8,7 +8,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // This smoke test is the only one that runs without SHARDD_E2E. It shows that the real binaries work together.

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 // A cluster that speaks plain moves to TLS by two rolling restarts, with its clients in between, and its certificates are

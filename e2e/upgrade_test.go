@@ -23,9 +23,9 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // The upgrade follows the changelog and docs/howto/upgrade.md, with the shardctl of the last release until it is finalized. One node goes

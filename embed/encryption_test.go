@@ -7,7 +7,7 @@ import (
 
 	"github.com/shardd/shardd/embed"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
 

@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestAsyncCommitsAreVisibleAtOnceAndHandedBackInOrder(t *testing.T) {

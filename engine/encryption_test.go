@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/keyfile"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // keyFile writes a key for each hex digit, and the line "none" for a hyphen. Without digits there is no file.

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/defaults"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestTheMemTableGrowsOnlyWhereMemoryAndDiskHaveRoom(t *testing.T) {

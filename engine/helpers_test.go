@@ -19,9 +19,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
-	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const testDir = "data"

@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // applyOne commits what an apply of one entry writes. The row's version, the stamp and the session's sequence all equal index.

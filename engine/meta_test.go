@@ -8,7 +8,7 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
-	goldenfile "github.com/shardd/shardd/internal/golden"
+	goldenfile "github.com/shardd/shardd/internal/test/golden"
 )
 
 func testMeta() *SnapshotMeta {

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // A store below clusterversion.V3 has its last commits in Pebble's log. The engine reads such a log, but never writes one.

@@ -10,7 +10,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func rowKey(i int) []byte { return base.UserKey(fmt.Appendf(nil, "q/%08d", i)) }

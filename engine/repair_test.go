@@ -20,7 +20,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const (

@@ -16,7 +16,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestTheSpaceLevelFollowsFreeBytesWithHysteresis(t *testing.T) {

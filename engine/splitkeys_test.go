@@ -13,7 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // fillRange puts rows with values of random bytes, which do not compress.

@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/freespace"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const tightLow, tightCritical = 1 << 20, 256 << 10

@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/raftlog"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {

@@ -16,9 +16,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/node/internal/call/caller"
+	"github.com/shardd/shardd/node/internal/port/authz"
 )
 
 const accessText = `principals:

@@ -6,10 +6,10 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/node/internal/admin"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/control"
-	"github.com/shardd/shardd/node/internal/diagnose"
+	"github.com/shardd/shardd/node/internal/cluster/control"
+	"github.com/shardd/shardd/node/internal/port/admin"
+	"github.com/shardd/shardd/node/internal/port/diagnose"
 )
 
 // newLocalAdmin returns the handlers of AdminService that work before the node is a member.

@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 )
 
 // Hazard: a few hundred clients that scanned large values at the same time took the memory of a node.

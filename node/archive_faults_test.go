@@ -19,9 +19,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/backup/s3test"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/internal/test/s3test"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"

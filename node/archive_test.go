@@ -18,16 +18,16 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testutil"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/internal/test/s3test"
+	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/rows"
 )
 
 // archiveCluster is a cluster with an S3 service in memory. Its archive covers the keys that begin with k, unless a test says otherwise.

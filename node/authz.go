@@ -3,12 +3,12 @@ package node
 import (
 	"os"
 
-	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/quota"
-	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/fence"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/audit"
+	"github.com/shardd/shardd/node/internal/port/authz"
+	"github.com/shardd/shardd/node/internal/port/fence"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 )

@@ -11,9 +11,9 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 func TestARefusedCertificateIsADenialOnceMostNodesRefuseIt(t *testing.T) {

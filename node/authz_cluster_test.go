@@ -15,8 +15,8 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -12,9 +12,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/port/authz"
 )
 
 // wantDeniedEverywhere fails the test unless a certificate is denied at the main port and at the HTTP address.

@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )

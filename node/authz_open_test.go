@@ -17,10 +17,10 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 

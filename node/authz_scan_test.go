@@ -7,7 +7,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 func TestADeniedScanNamesTheGrantThatWouldAllowIt(t *testing.T) {

@@ -11,9 +11,9 @@ import (
 	"testing"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // backupKey returns a key for a key file.

@@ -11,11 +11,11 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/s3test"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const s3URL = "s3://" + s3test.Bucket + "/prod"

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/internal/backup"
 )
 
 // objects returns how many objects with rows, sums or diffs a backup has written.

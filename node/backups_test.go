@@ -11,9 +11,9 @@ import (
 	"testing"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"

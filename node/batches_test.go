@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/txn"
+	"github.com/shardd/shardd/node/internal/kv/txn"
 	"github.com/shardd/shardd/router"
 )
 

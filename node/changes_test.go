@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // changesUpTo returns the feed of the archived keys up to the mark of a round, or up to its error.

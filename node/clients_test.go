@@ -17,8 +17,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/transport"
 )
 

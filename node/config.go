@@ -11,8 +11,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/config"

@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/shardd/shardd/node/console"
-	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/port/authz"
+	"github.com/shardd/shardd/node/internal/port/console"
 )
 
 // Console configures who may use the web console. It also applies to the API for data, unless Config.HTTPData is set. The access

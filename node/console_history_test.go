@@ -14,7 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/traffic"
+	"github.com/shardd/shardd/node/internal/traffic"
 )
 
 // awaitEvent waits until a node lists an event that contains a text. It returns the summaries and details of all events.

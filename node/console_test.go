@@ -14,8 +14,8 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 // askConsole makes a GET, or with a body a POST.

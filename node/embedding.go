@@ -15,9 +15,9 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 )
 
 // Embedding describes a node that runs inside another program, where no operator calls init. Package embed fills it in.

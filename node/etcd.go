@@ -12,7 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/etcdapi"
+	"github.com/shardd/shardd/node/internal/port/etcdapi"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -32,8 +32,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 // securedPort is a cluster of one node with TLS, an audit log, an etcd port and testKeyspace.

@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func (c *portClient) tryLogin(ctx context.Context) error {

@@ -23,9 +23,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testutil"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/keyspace/catalog"
 )
 
 // portClient is one connection to an etcd port.

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 func procsOfPorts(ps []*etcdProc) (out []*proc) {

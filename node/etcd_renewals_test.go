@@ -7,7 +7,7 @@ import (
 	"time"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestOneStreamRenewsManyLeasesInAFewRoundTrips(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/quota"
-	"github.com/shardd/shardd/internal/testutil"
-	"github.com/shardd/shardd/node/internal/keyspace/users"
+	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/keyspace/users"
 )
 
 func TestATokenLastsWhileItIsUsed(t *testing.T) {

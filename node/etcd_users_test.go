@@ -21,7 +21,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/node/internal/keyspace/users"
+	"github.com/shardd/shardd/keyspace/users"
 )
 
 // userClient makes calls with the token of a user, or without one. Its methods without an error result fail the test.

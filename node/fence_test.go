@@ -17,11 +17,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/httpapi"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/port/httpapi"
 )
 
 // ordinaryKeys are in key order. Those below _etcd/ lie before, between and behind keyspaces, and two have the form of their rows.

@@ -22,9 +22,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/transport"
 )

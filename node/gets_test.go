@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )

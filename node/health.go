@@ -8,9 +8,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/node/internal/health"
-	"github.com/shardd/shardd/node/internal/membership"
-	"github.com/shardd/shardd/node/internal/shardops"
+	"github.com/shardd/shardd/node/internal/cluster/health"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
+	"github.com/shardd/shardd/node/internal/cluster/shardops"
 )
 
 // addHealthChecks is the table of the node's health checks. A new check needs a row here, and one in docs/reference/health.md.

@@ -9,7 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/cluster/health"
 	"github.com/shardd/shardd/placement/rules"
 )
 

@@ -16,12 +16,12 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/node/console"
-	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/caller"
-	"github.com/shardd/shardd/node/internal/health"
-	"github.com/shardd/shardd/node/internal/httpapi"
-	"github.com/shardd/shardd/node/internal/profiles"
+	"github.com/shardd/shardd/node/internal/call/caller"
+	"github.com/shardd/shardd/node/internal/cluster/health"
+	"github.com/shardd/shardd/node/internal/port/authz"
+	"github.com/shardd/shardd/node/internal/port/console"
+	"github.com/shardd/shardd/node/internal/port/httpapi"
+	"github.com/shardd/shardd/node/internal/port/profiles"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -8,10 +8,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/control"
-	"github.com/shardd/shardd/node/internal/membership"
-	"github.com/shardd/shardd/node/internal/recovery"
-	"github.com/shardd/shardd/node/internal/shardops"
+	"github.com/shardd/shardd/node/internal/cluster/control"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
+	"github.com/shardd/shardd/node/internal/cluster/recovery"
+	"github.com/shardd/shardd/node/internal/cluster/shardops"
 	"github.com/shardd/shardd/shard"
 )
 

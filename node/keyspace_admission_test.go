@@ -16,10 +16,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testutil"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/users"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/users"
 )
 
 // keyspaceGauges returns the metrics of keyspaces with a prefix, by the rest of their names. Each is the sum over all keyspaces.

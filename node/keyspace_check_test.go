@@ -13,9 +13,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/keyspace"
 )
 
 func (p *proc) checkKeyspace(name string) *pb.KeyspaceCheck {

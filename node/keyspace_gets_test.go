@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // Concurrent gets read their rows together. A get at a given revision reads alone, and is the reference.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/node/internal/keyspace"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace"
+	"github.com/shardd/shardd/keyspace/catalog"
 	"github.com/shardd/shardd/router"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // slowCommits makes each commit of a leader take a round trip of rtt. Its reads stay fast, because it has a lease.

@@ -15,11 +15,11 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testutil"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
-	"github.com/shardd/shardd/node/internal/keyspace/tail"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/rows"
+	"github.com/shardd/shardd/keyspace/tail"
 )
 
 // The shards of startSplitEtcd, in key order. The current rows of the keys below "m" stay in the first shard of the cluster.

@@ -12,10 +12,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/placement"
 )
 

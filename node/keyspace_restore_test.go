@@ -22,8 +22,8 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/rows"
 )
 
 // startWithBackups is startEtcd with a directory for backups, which it returns too.

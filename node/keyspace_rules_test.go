@@ -9,7 +9,7 @@ import (
 	"time"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 type claimingListener struct{ net.Listener }

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/catalog"
 )
 
 // shardsOfKeyspace returns the local shards that hold the rows of a keyspace.

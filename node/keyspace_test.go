@@ -14,7 +14,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/catalog"
 )
 
 func TestEveryNodeWritesReadsAndWatchesAKeyspace(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 func TestAWatcherThatDoesNotReadLosesNothingAndDelaysNobody(t *testing.T) {

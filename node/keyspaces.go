@@ -7,14 +7,14 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup/restore"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/keyspace"
+	"github.com/shardd/shardd/keyspace/manage"
+	"github.com/shardd/shardd/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/call/eventlog"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/eventlog"
-	"github.com/shardd/shardd/node/internal/keyspace"
-	"github.com/shardd/shardd/node/internal/keyspace/manage"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
-	"github.com/shardd/shardd/node/restore"
 )
 
 // newKeyspaces creates the service for keyspaces. Every node has one, even without an etcd port, because the node that leads the

@@ -16,7 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
 )

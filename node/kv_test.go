@@ -14,9 +14,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/transport"
 )
 

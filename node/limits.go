@@ -10,10 +10,10 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/internal/traffic"
-	"github.com/shardd/shardd/node/internal/health"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/cluster/health"
+	"github.com/shardd/shardd/node/internal/kv/serve"
+	"github.com/shardd/shardd/node/internal/traffic"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
 )

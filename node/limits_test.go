@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -14,7 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/placement"
 )
 

@@ -15,9 +15,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/golden"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/keyspace/catalog"
 )
 
 var update = flag.Bool("update", false, "rewrite the reference page of the metrics")

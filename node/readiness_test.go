@@ -17,8 +17,8 @@ import (
 	adminclient "github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/verdict"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/defaults"
-	"github.com/shardd/shardd/node/internal/report"
+	"github.com/shardd/shardd/node/internal/cluster/report"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )

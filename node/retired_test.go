@@ -14,9 +14,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/internal/testutil"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/transport"
 )

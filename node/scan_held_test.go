@@ -20,8 +20,8 @@ import (
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace"
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/keyspace"
+	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -17,10 +17,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/node/internal/decoding"
-	"github.com/shardd/shardd/node/internal/membership"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/internal/call/decoding"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
+	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -6,15 +6,15 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/backups"
+	"github.com/shardd/shardd/backup/restore"
+	"github.com/shardd/shardd/keyspace/manage"
+	"github.com/shardd/shardd/node/internal/call/eventlog"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/control"
-	"github.com/shardd/shardd/node/internal/eventlog"
-	"github.com/shardd/shardd/node/internal/keyspace/manage"
-	"github.com/shardd/shardd/node/restore"
-	"github.com/shardd/shardd/node/views"
-	"github.com/shardd/shardd/node/watch"
+	"github.com/shardd/shardd/node/internal/cluster/control"
+	"github.com/shardd/shardd/node/internal/kv/views"
+	"github.com/shardd/shardd/node/internal/kv/watch"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -51,7 +51,7 @@ func newBackups(m *member) *backups.Service {
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Status,
 		Restores: restore.Unfinished,
-		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
+		Peers:    m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
 		Governor: m.n.governor, Clock: m.clock, Earliest: m.clock.Earliest(), Logger: m.log, Registerer: m.n.reg,
 	})
 }

@@ -11,14 +11,14 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/manage"
+	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/keyspace/catalog"
-	"github.com/shardd/shardd/node/internal/keyspace/manage"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/placement"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/keyfile"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestANodeWithoutAKeyEntersAnEncryptedClusterOnlyOnPurpose(t *testing.T) {

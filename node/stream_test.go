@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/transport"
 )
 

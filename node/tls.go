@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/promutil"
-	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/cluster/health"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/tracing"
-	"github.com/shardd/shardd/internal/tracing/otlp"
-	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/internal/kv/serve"
+	"github.com/shardd/shardd/node/internal/otlp"
 )
 
 // Tracing says which requests a node traces and where it sends the OpenTelemetry spans. The zero value turns tracing off.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 )
 

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestTwoSitesAndATieBreakerOutlastWhatTheirPageSays(t *testing.T) {

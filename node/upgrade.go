@@ -8,7 +8,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/placement"
 )

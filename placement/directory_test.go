@@ -10,7 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 func TestIDsNeverRepeatUnderRacesLostAnswersAndLeaderChanges(t *testing.T) {

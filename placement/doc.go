@@ -11,8 +11,8 @@
 //
 // Keys, all in the system space (0x03):
 //
-//	'B'             backup jobs and schedules (node/backups)
-//	'E'             event log of the cluster (node/internal/eventlog)
+//	'B'             backup jobs and schedules (backup/backups)
+//	'E'             event log of the cluster (node/internal/call/eventlog)
 //	'G'             present if the built-in rule spreads by region, which is decided when the cluster is created
 //	'a'             access document
 //	'b'             settings of the placement driver
@@ -24,19 +24,19 @@
 //	'h' node        when the certificates of the node's pod were issued
 //	'i' kind        next free id
 //	'j' nonce       node id given to a join, so that a repeated join gets the same id
-//	'k' name        highest known revision of the keyspaces of that name (node/internal/keyspace/manage)
+//	'k' name        highest known revision of the keyspaces of that name (keyspace/manage)
 //	'l' 's' shard   id of the running job that may change the shard's replicas
 //	'l' 'n' node    id of the running drain of the node
 //	'm' node        name of the node
 //	'n' node        node record
 //	'o' node        membership state of the node: decommissioning, decommissioned or removed
 //	'p' node        the incarnation of the node that is retired
-//	'q'             id of the last recovery of lost quorums (node/internal/recovery)
+//	'q'             id of the last recovery of lost quorums (node/internal/cluster/recovery)
 //	'r'             placement rules
-//	't' restore     the ingestions and the replay of an unfinished restore (node/restore)
-//	'T' restore     the closed target of an unfinished restore (node/restore)
-//	'S' standby     how far the cluster has followed an archive (node/restore)
-//	'R' epoch       the highest epoch of a replay (node/restore)
+//	't' restore     the ingestions and the replay of an unfinished restore (backup/restore)
+//	'T' restore     the closed target of an unfinished restore (backup/restore)
+//	'S' standby     how far the cluster has followed an archive (backup/restore)
+//	'R' epoch       the highest epoch of a replay (backup/restore)
 //	'v'             the cluster's version
 //	'w' job         record of a job that has not ended
 //	'x' node        drain mode of the node: no leaders, or no leaders and no replicas

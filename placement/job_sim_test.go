@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // simShard is a shard whose nodes fail and return, whose leader changes, and whose changes are lost, delayed and

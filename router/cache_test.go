@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 func key(i int) []byte { return base.UserKey(fmt.Appendf(nil, "%04d", i)) }

@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
+	"github.com/shardd/shardd/internal/test/basetest"
 	"github.com/shardd/shardd/internal/wire"
 )
 

@@ -12,7 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // catchUpTest is a shard with a small log budget, whose third replica needs a snapshot.

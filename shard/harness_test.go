@@ -15,12 +15,12 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/raftwire"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
-	"github.com/shardd/shardd/transport/simnet"
 )
 
 // manualClock is moved by the test.

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/loadstats"
+	"github.com/shardd/shardd/shard/internal/loadstats"
 )
 
 // Load of a shard. Reads are counted at the replica that serves them, and writes on every replica as they are applied.

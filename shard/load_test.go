@@ -8,7 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/loadstats"
+	"github.com/shardd/shardd/shard/internal/loadstats"
 )
 
 // pass moves the clock alone.

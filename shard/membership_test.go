@@ -13,9 +13,9 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/raftwire"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 

@@ -15,8 +15,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/shard/internal/sched"
 	"github.com/shardd/shardd/shard/liveness"
-	"github.com/shardd/shardd/shard/sched"
 )
 
 // Raft sends a follower that it has lost nothing before that has answered a heartbeat. A store that is back must not wait for

@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 	"github.com/shardd/shardd/shard/internal/isolation"
-	"github.com/shardd/shardd/shard/overlap"
+	"github.com/shardd/shardd/shard/internal/overlap"
 )
 
 // replica is one member of one Raft group on this store. states.go describes its states. When its state on disk is replaced, for

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
-	"github.com/shardd/shardd/shard/loadstats"
+	"github.com/shardd/shardd/shard/internal/loadstats"
 )
 
 // Reading rows. Every get and page passes the replica's isolation.Gate, and reads the present rows. A read at a version is done then,

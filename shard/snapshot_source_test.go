@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestOnlyASoundFollowerOfTheLeadersTermIsASnapshotSource(t *testing.T) {

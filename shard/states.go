@@ -1,6 +1,6 @@
 package shard
 
-import "github.com/shardd/shardd/internal/invariant"
+import "github.com/shardd/shardd/shard/internal/invariant"
 
 // A replica's worker keeps three states. Each is changed only by its method to, which checks the step in builds with the tag
 // "invariants". brokenInvariant says how they fit together.

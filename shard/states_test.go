@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/internal/invariant"
+	"github.com/shardd/shardd/shard/internal/invariant"
 )
 
 func TestIllegalStepsTripACheck(t *testing.T) {

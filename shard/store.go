@@ -18,8 +18,8 @@ import (
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/changelog"
+	"github.com/shardd/shardd/shard/internal/sched"
 	"github.com/shardd/shardd/shard/liveness"
-	"github.com/shardd/shardd/shard/sched"
 )
 
 // Store owns the replicas of one node. Its methods are safe for concurrent use.

@@ -13,8 +13,8 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport/simnet"
 )
 
 func TestThreeStoresElectWriteAndRead(t *testing.T) {

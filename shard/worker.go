@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/invariant"
-	"github.com/shardd/shardd/shard/overlap"
+	"github.com/shardd/shardd/shard/internal/invariant"
+	"github.com/shardd/shardd/shard/internal/overlap"
 )
 
 // worker owns the groups of the shards with shard % W == index, and runs passes over them.

@@ -14,7 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // damage replaces a part's data by a copy with one byte changed.

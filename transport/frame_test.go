@@ -16,10 +16,10 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")

@@ -13,9 +13,9 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/raftwire"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // proxy forwards TCP until it is told to swallow: then every connection that exists stays open, and nothing passes any

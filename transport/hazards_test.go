@@ -10,7 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // cockroach#93397, yugabyte#256: heartbeats wait behind bulk traffic, and a busy peer is taken for a dead one. Here the

@@ -14,7 +14,7 @@ import (
 
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // say repeats a liveness body, as a Monitor does, until it is there.

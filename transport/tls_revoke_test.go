@@ -11,8 +11,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 func (r *revocation) watched() int {

@@ -18,10 +18,10 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func tlsOf(t testing.TB, f pki.Files, mode TLSMode) *TLS {

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // The lag of a feed of all keys, and how fast it catches up. Three nodes with default settings have their archive in a folder.

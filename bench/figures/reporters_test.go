@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/sysinfo"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestThePagesShowThePublishedResults(t *testing.T) {

@@ -15,8 +15,8 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // cutOff lives and answers for itself, but does not reach the leader of the meta shard.

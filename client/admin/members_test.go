@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // The client has asked for the members while the node was away, as it does when `shardctl init` waits for a slow start.

@@ -43,7 +43,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // Partition cuts the given nodes off from the other nodes until Heal is called. The given nodes still reach each other, and

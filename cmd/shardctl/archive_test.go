@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

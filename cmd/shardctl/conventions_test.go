@@ -12,7 +12,7 @@ import (
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // Every command that asks a cluster exits with 7 if there is none, says so in JSON, and refuses an unknown -o with 2.

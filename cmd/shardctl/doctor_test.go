@@ -19,12 +19,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/cmd/shardctl/internal/doctor"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/doctor"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
 

@@ -9,9 +9,9 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	"github.com/shardd/shardd/internal/etcd/snapfile"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/etcdtest"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // emptyEtcdSnapshot returns the name of a snapshot file that has no keys.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/shardd/shardd/internal/cli"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // etcdRelay passes the calls of an import on to a source, and falsifies the responses. Tests set its fields while no import runs.

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/etcdtest"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/etcdtest"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 const etcdFixture = "../../internal/etcd/testdata/3.4.16.db"

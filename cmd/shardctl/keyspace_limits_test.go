@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 func TestTheLimitsOnRequestsAreSetAndImported(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // A salvaged file has all rows of a node in key order: the catalog, the rows of keyspaces, and the user's own keys.

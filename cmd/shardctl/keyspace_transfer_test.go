@@ -27,9 +27,9 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
-	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/etcdtest"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

@@ -11,9 +11,9 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/etcdtest"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // enableUsers adds root, and a user blue with the keys below blue/. Each has its name as its password.

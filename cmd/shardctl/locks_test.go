@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )

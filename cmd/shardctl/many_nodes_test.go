@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 func TestReclaimGivesSpaceBackAndNamesTheNodesThatFail(t *testing.T) {

@@ -12,9 +12,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
 

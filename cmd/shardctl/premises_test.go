@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // These tests run commands whose premise is false.

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestNoImportDropsThePasswordsOfEtcdUnasked(t *testing.T) {

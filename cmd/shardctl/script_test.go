@@ -13,7 +13,7 @@ import (
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // runScript runs a script inside the test's bubble, with the given variables. A real process cannot reach a network in

@@ -11,7 +11,7 @@ import (
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files and the reference page")

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
 )
 

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 func TestOpenViewsAreListedAndClosed(t *testing.T) {

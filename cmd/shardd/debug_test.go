@@ -12,8 +12,8 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/golden"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // debugStore makes a store with replicas in several states, and with problems if asked to.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/keyfile"

@@ -7,7 +7,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files and the reference page")

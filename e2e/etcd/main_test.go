@@ -12,7 +12,7 @@ import (
 
 	_ "github.com/shardd/shardd/e2e/etcd/internal/tworafts"
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // binaries is set before the tests begin.

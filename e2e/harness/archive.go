@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // StartMinIO runs the S3 server `minio` on loopback until the test ends. It returns the URL of an empty bucket, and the flags with

@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // eachRunning checks what each node that runs says of itself.

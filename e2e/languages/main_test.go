@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestPutWorksWhileAnyNodeIsDown(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 // The parts of a pod that podRunner reads.

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 var etcdTransient = regexp.MustCompile(`code = Unavailable|deadline exceeded|request timed out|no leader|leader changed`)

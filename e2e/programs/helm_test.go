@@ -15,8 +15,8 @@ import (
 
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // helmRelease is the chart, installed as "shardd" in a Kubernetes whose pods a podRunner runs.

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // The API server of the test keeps no watch cache for ConfigMaps, so their lists and watches go straight to the keyspace. Secrets

@@ -23,7 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // move is a real etcd that is imported into the keyspace "kube" of three nodes.

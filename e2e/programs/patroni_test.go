@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // Synchronous mode makes Patroni keep the name of the standby in the keyspace, and lets the test require every committed row.

@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // The keys of RabbitMQ's peer discovery, with its default prefix and cluster name.

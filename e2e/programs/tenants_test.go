@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // tenant is a control plane as Kamaji makes it. Its user, its role, its certificate and its prefix all have its name.

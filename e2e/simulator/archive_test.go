@@ -13,14 +13,14 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/s3test"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const (

@@ -12,11 +12,11 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/s3test"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // The faults in this file try to make the cluster lose backups, or stop making them.

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/shardd/shardd/internal/backup/s3test"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/test/s3test"
 )
 
 // bucketFault is what happens to the requests of a drill. The zero value lets them through.

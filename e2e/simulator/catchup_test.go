@@ -8,7 +8,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 const (

@@ -15,13 +15,13 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

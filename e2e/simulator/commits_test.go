@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node"
 )

@@ -14,7 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/transport"
 )

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 )

@@ -14,11 +14,11 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

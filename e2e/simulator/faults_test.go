@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // fault is something that happens to a cluster during a storm. It runs on a goroutine of its own, beside other faults, and

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

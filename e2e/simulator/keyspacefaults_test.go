@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // maxKeyspaceShards leaves most of maxShards to the other workloads.
@@ -46,7 +46,7 @@ func (k *keyspace) nextFault() fault {
 	return f
 }
 
-// row returns a key in one of the keyspace's tables, which node/internal/keyspace/rows describes.
+// row returns a key in one of the keyspace's tables, which keyspace/rows describes.
 func (k *keyspace) row(table byte, suffix []byte) []byte {
 	return slices.Concat(k.prefix, []byte{table}, suffix)
 }

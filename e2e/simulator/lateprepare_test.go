@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // A seed may end with too few leaders for the check, so this test places them.

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/defaults"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // mishap is something that goes wrong in a drill. It checks what must hold while it lasts, and drill.settle checks the rest.

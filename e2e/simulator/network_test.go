@@ -12,7 +12,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // network adds up the faults of links, so that faults can overlap and end in any order.

@@ -29,21 +29,21 @@ func removedRules() []removedRule {
 			code: "join-addresses-are-witnesses", inCopies: true,
 			what: "A node asks only the peers that its directory knows.",
 			edits: []edit{
-				{"node/internal/membership/witnesses.go", "for _, addr := range r.join {", "for _, addr := range r.join[:0] {"},
+				{"node/internal/cluster/membership/witnesses.go", "for _, addr := range r.join {", "for _, addr := range r.join[:0] {"},
 			},
 		},
 		{
 			code: "one-acceptance-is-not-enough", inCopies: true,
 			what: "A copy that was cut off exchanges Raft messages with the first peer that accepts it.",
 			edits: []edit{
-				{"node/internal/membership/rollback.go", "r.mu.verified[s] = true", "r.mu.verified[s] = true; r.witnessed.Store(true)"},
+				{"node/internal/cluster/membership/rollback.go", "r.mu.verified[s] = true", "r.mu.verified[s] = true; r.witnessed.Store(true)"},
 			},
 		},
 		{
 			code: "R1",
 			what: "Replicas acknowledge, commit and apply Raft entries before they have synced them.",
 			edits: []edit{
-				{"shard/overlap/overlap.go", "return d.syncs == 0 || index <= d.durable", "return true"},
+				{"shard/internal/overlap/overlap.go", "return d.syncs == 0 || index <= d.durable", "return true"},
 			},
 		},
 		{
@@ -187,7 +187,7 @@ func removedRules() []removedRule {
 			code: "C1",
 			what: "A view includes the prepared writes of a batch although another part of that batch is not prepared.",
 			edits: []edit{
-				{"node/views/batches.go", "return nil\n\t\tdefault:", "default:"},
+				{"node/internal/kv/views/batches.go", "return nil\n\t\tdefault:", "default:"},
 			},
 		},
 		{
@@ -212,16 +212,16 @@ func removedRules() []removedRule {
 			code: "B5",
 			what: "One response of the storage is enough to take a backup for missing.",
 			edits: []edit{
-				{"internal/backup/storage.go", "Storage: confirmed{s},", "Storage: s,"},
-				{"internal/backup/confirmed.go", "ReadManifest(ctx, s, id); !errors", "ReadManifest(ctx, s, id); true || !errors"},
-				{"internal/backup/bucket.go", "if foreign {", "if false && foreign {"},
+				{"backup/storage.go", "Storage: confirmed{s},", "Storage: s,"},
+				{"backup/confirmed.go", "ReadManifest(ctx, s, id); !errors", "ReadManifest(ctx, s, id); true || !errors"},
+				{"backup/bucket.go", "if foreign {", "if false && foreign {"},
 			},
 		},
 		{
 			code: "B6",
 			what: "A schedule waits for a time that it has worked out while the clock was ahead.",
 			edits: []edit{
-				{"node/backups/backups.go", "c.forgetFuture(r)", ""},
+				{"backup/backups/backups.go", "c.forgetFuture(r)", ""},
 			},
 		},
 		{
@@ -235,14 +235,14 @@ func removedRules() []removedRule {
 			code: "H2",
 			what: "A node ships a change record although the records between the frontier and that one are missing.",
 			edits: []edit{
-				{"node/backups/ship.go", "p.at != r.From ||", "p.at > r.From ||"},
+				{"backup/backups/ship.go", "p.at != r.From ||", "p.at > r.From ||"},
 			},
 		},
 		{
 			code: "H3",
 			what: "A round is a restore point although an image has taken the frontier beyond its cut.",
 			edits: []edit{
-				{"node/backups/round.go", "return p.Value != sh.Stamp", "return p.Value < sh.Stamp"},
+				{"backup/backups/round.go", "return p.Value != sh.Stamp", "return p.Value < sh.Stamp"},
 			},
 		},
 		{
@@ -256,107 +256,107 @@ func removedRules() []removedRule {
 			code: "H10", byMishap: true,
 			what: "A cluster that has just started writes its timeline without asking whether its original still does.",
 			edits: []edit{
-				{"node/backups/timeline.go", "case !confirmed && !queried &&", "case false && !queried &&"},
+				{"backup/backups/timeline.go", "case !confirmed && !queried &&", "case false && !queried &&"},
 			},
 		},
 		{
 			code: "H11", byMishap: true,
 			what: "The timeline that began last counts as the successor of all others.",
 			edits: []edit{
-				{"internal/backup/lineage.go", "return p, old.Last <= p.Round", "return p, true"},
+				{"backup/lineage.go", "return p, old.Last <= p.Round", "return p, true"},
 			},
 		},
 		{
 			code: "H12", byMishap: true,
 			what: "The coordinator never compares the catalog with the destination.",
 			edits: []edit{
-				{"node/backups/audit.go", "s.audit(ctx, &auditor, a)", ""},
+				{"backup/backups/audit.go", "s.audit(ctx, &auditor, a)", ""},
 			},
 		},
 		{
 			code: "H13", byMishap: true,
 			what: "The backups of all timelines count against one limit.",
 			edits: []edit{
-				{"node/backups/prune.go", "present = slices.DeleteFunc(present, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })", ""},
+				{"backup/backups/prune.go", "present = slices.DeleteFunc(present, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })", ""},
 			},
 		},
 		{
 			code: "H14", byMishap: true,
 			what: "A standby leaves a restore point before it has read the files of the next.",
 			edits: []edit{
-				{"node/restore/follow.go", "range f.wanted(files) {", "range files[:0] {"},
+				{"backup/restore/follow.go", "range f.wanted(files) {", "range files[:0] {"},
 			},
 		},
 		{
 			code: "avoided", byMishap: true,
 			what: "Each round waits again for a node that has failed at the destination.",
 			edits: []edit{
-				{"node/backups/round.go", "r.avoided = r.s.shippers.avoided()", ""},
+				{"backup/backups/round.go", "r.avoided = r.s.shippers.avoided()", ""},
 			},
 		},
 		{
 			code: "seeding", byMishap: true,
 			what: "A standby whose command was interrupted looks healthy.",
 			edits: []edit{
-				{"node/restore/follow.go", "s.reportSilentSeed(ctx, heartbeat)", ""},
+				{"backup/restore/follow.go", "s.reportSilentSeed(ctx, heartbeat)", ""},
 			},
 		},
 		{
 			code: "N1",
 			what: "A node serves a watcher from a history that does not reach back to the watcher's position, and reports no gap.",
 			edits: []edit{
-				{"node/watch/poll.go", "return p.Value > src.reader.Stamp", "return false"},
+				{"node/internal/kv/watch/poll.go", "return p.Value > src.reader.Stamp", "return false"},
 			},
 		},
 		{
 			code: "N6",
 			what: "A node takes the cursor of an earlier cluster with the same id for one of its own cluster.",
 			edits: []edit{
-				{"node/watch/origin.go", "if c.Origin != 0 && c.Origin != b.origin {", "if false {"},
+				{"node/internal/kv/watch/origin.go", "if c.Origin != 0 && c.Origin != b.origin {", "if false {"},
 			},
 		},
 		{
 			code: "N7",
 			what: "A replica serves a watcher whose position is a stamp that the shard has never had.",
 			edits: []edit{
-				{"node/watch/poll.go", "src.replica.Stamp || skipped:", "src.replica.Stamp || false && skipped:"},
+				{"node/internal/kv/watch/poll.go", "src.replica.Stamp || skipped:", "src.replica.Stamp || false && skipped:"},
 			},
 		},
 		{
 			code: "K1", inKeyspace: true,
 			what: "A sequencer writes the head of a keyspace although another sequencer has written it since.",
 			edits: []edit{
-				{"node/internal/keyspace/rows/rows.go", "b.Add(wire.Sub{Code: wire.OpCheckVersion, Key: r.HeadKey(), Arg: h.RowVersion})", ""},
+				{"keyspace/rows/rows.go", "b.Add(wire.Sub{Code: wire.OpCheckVersion, Key: r.HeadKey(), Arg: h.RowVersion})", ""},
 				// Without this edit, a full disk would refuse the unconditional head, and that failure would come first.
-				{"node/internal/keyspace/rows/space.go", "case bytes.Equal(s.Key, replaced)", "case table == tableHead, bytes.Equal(s.Key, replaced)"},
+				{"keyspace/rows/space.go", "case bytes.Equal(s.Key, replaced)", "case table == tableHead, bytes.Equal(s.Key, replaced)"},
 			},
 		},
 		{
 			code: "K2", inKeyspace: true,
 			what: "A sequencer answers a group without writes although it may have been deposed.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer/commit.go", "if g.batch == nil {", "if g.batch == nil {\nif len(g.served) > 0 {\nreturn nil\n}"},
+				{"keyspace/internal/sequencer/commit.go", "if g.batch == nil {", "if g.batch == nil {\nif len(g.served) > 0 {\nreturn nil\n}"},
 			},
 		},
 		{
 			code: "K3", inKeyspace: true,
 			what: "A sequencer renews a lease although it may have been deposed.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer/renewals.go", "err := s.confirm(s.host.Open, term)", "var err error"},
+				{"keyspace/internal/sequencer/renewals.go", "err := s.confirm(s.host.Open, term)", "var err error"},
 			},
 		},
 		{
 			code: "K4", inKeyspace: true,
 			what: "A read of a keyspace does not check whether the sweep has overtaken it.",
 			edits: []edit{
-				{"node/internal/keyspace/reads/reader.go", "v.oldest == 0", "true"},
+				{"keyspace/reads/reader.go", "v.oldest == 0", "true"},
 			},
 		},
 		{
 			code: "K10", inKeyspace: true,
 			what: "A node checks reads against the users in its cache, although the head names a later version.",
 			edits: []edit{
-				{"node/internal/keyspace/permit.go", "return users.WhileDisabled(c)\n\t}\n\tt, err := k.usersSince(ctx, head.Version)",
+				{"keyspace/permit.go", "return users.WhileDisabled(c)\n\t}\n\tt, err := k.usersSince(ctx, head.Version)",
 					"return users.WhileDisabled(c)\n}\nt, err := k.usersSince(ctx, 1)"},
 			},
 		},
@@ -371,65 +371,65 @@ func removedRules() []removedRule {
 			code: "K12", inKeyspace: true,
 			what: "A local replica serves the rows of a keyspace although it lacks writes that have left the log.",
 			edits: []edit{
-				{"node/internal/keyspace/tail/shards.go", "return least != 0 && r.Stamp >= most", "return true"},
+				{"keyspace/tail/shards.go", "return least != 0 && r.Stamp >= most", "return true"},
 			},
 		},
 		{
 			code: "fenced-deletions", inKeyspace: true,
 			what: "A range deletion also deletes the rows of the keyspaces that its range contains.",
 			edits: []edit{
-				{"node/internal/fence/writes.go", "case s.Span().MeetsKeyspaceRoot():", "case s.Code != wire.OpDeleteRange && s.Span().MeetsKeyspaceRoot():"},
+				{"node/internal/port/fence/writes.go", "case s.Span().MeetsKeyspaceRoot():", "case s.Code != wire.OpDeleteRange && s.Span().MeetsKeyspaceRoot():"},
 			},
 		},
 		{
 			code: "fenced-reads", inKeyspace: true,
 			what: "A scan returns the rows of the keyspaces that its range contains.",
 			edits: []edit{
-				{"node/internal/fence/reads.go", "if len(shown) == len(found) {", "if true {"},
+				{"node/internal/port/fence/reads.go", "if len(shown) == len(found) {", "if true {"},
 			},
 		},
 		{
 			code: "quota", inKeyspace: true,
 			what: "A keyspace does not shorten its history near its quota.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer/history.go", "case h.Quota == 0 ||", "case true || h.Quota == 0 ||"},
+				{"keyspace/internal/sequencer/history.go", "case h.Quota == 0 ||", "case true || h.Quota == 0 ||"},
 			},
 		},
 		{
 			code: "upkeep", inKeyspace: true,
 			what: "A shard on a full disk refuses the batch that ends a lease.",
 			edits: []edit{
-				{"node/internal/keyspace/rows/space.go", "return size, true", "return size, size == 0"},
+				{"keyspace/rows/space.go", "return size, true", "return size, size == 0"},
 			},
 		},
 		{
 			code: "alarm", inKeyspace: true,
 			what: "A keyspace has no alarm and looks healthy, although a full disk makes it refuse puts.",
 			edits: []edit{
-				{"node/internal/keyspace/catalog/space.go", "return i.Full() || i.DiskFull", "return i.Full()"},
+				{"keyspace/catalog/space.go", "return i.Full() || i.DiskFull", "return i.Full()"},
 			},
 		},
 		{
 			code: "renewals", inKeyspace: true,
 			what: "The renewal of a long lease holds up the other renewals on its stream.",
 			edits: []edit{
-				{"node/internal/etcdapi/renewals.go", "orderTimeout = 250 * time.Millisecond", "orderTimeout = time.Hour"},
+				{"node/internal/port/etcdapi/renewals.go", "orderTimeout = 250 * time.Millisecond", "orderTimeout = time.Hour"},
 			},
 		},
 		{
 			code: "stalls", inKeyspace: true,
 			what: "The time for which a node was frozen uses up the leases.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer/stalls.go", "c.stalled += boot - c.due", ""},
+				{"keyspace/internal/sequencer/stalls.go", "c.stalled += boot - c.due", ""},
 			},
 		},
 		{
 			code: "timeline", inKeyspace: true,
 			what: "A keyspace takes the age of a revision from the wall clock.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer/history.go", "c := s.host.Clock", "c := wallOnly{s.host.Clock}"},
+				{"keyspace/internal/sequencer/history.go", "c := s.host.Clock", "c := wallOnly{s.host.Clock}"},
 				{
-					"node/internal/keyspace/sequencer/history.go", "type history struct {",
+					"keyspace/internal/sequencer/history.go", "type history struct {",
 					"type wallOnly struct{ clock.Clock }\n" +
 						"func (c wallOnly) Boot() time.Duration { return time.Duration(c.Wall().UnixNano()) }\ntype history struct {",
 				},
@@ -439,30 +439,30 @@ func removedRules() []removedRule {
 			code: "caught-up",
 			what: "A voter counts as caught up as soon as it runs.",
 			edits: []edit{
-				{"node/internal/control/view.go", "if c.view.CaughtUp(sh, p) {", "if true {"},
+				{"node/internal/cluster/control/view.go", "if c.view.CaughtUp(sh, p) {", "if true {"},
 			},
 		},
 		{
 			code: "rejoined",
 			what: "A node on an empty volume is ready before the shards have been repaired.",
 			edits: []edit{
-				{"node/internal/health/watcher.go", "case at < 0 ||", "case w.Empty:\nreturn Pass(\"ok\"), false\ncase at < 0 ||"},
+				{"node/internal/cluster/health/watcher.go", "case at < 0 ||", "case w.Empty:\nreturn Pass(\"ok\"), false\ncase at < 0 ||"},
 			},
 		},
 		{
 			code: "replaced",
 			what: "The placement driver waits for a node although another one responds at its address.",
 			edits: []edit{
-				{"node/internal/control/replaced.go", "if len(shared) == 0 {", "if true {"},
+				{"node/internal/cluster/control/replaced.go", "if len(shared) == 0 {", "if true {"},
 			},
 		},
 		{
 			code: "refused-puts",
 			what: "Health passes although disks that are short of space make all shards refuse puts.",
 			edits: []edit{
-				{"node/internal/health/account.go", `if st.Refusal != "" {`, "if false {"},
-				{"node/internal/health/account.go", "!= engine.SpaceLow.String()", "!= engine.SpaceCritical.String()"},
-				{"node/internal/health/disk.go", "case level != engine.SpaceOK:", "case level == engine.SpaceCritical:"},
+				{"node/internal/cluster/health/account.go", `if st.Refusal != "" {`, "if false {"},
+				{"node/internal/cluster/health/account.go", "!= engine.SpaceLow.String()", "!= engine.SpaceCritical.String()"},
+				{"node/internal/cluster/health/disk.go", "case level != engine.SpaceOK:", "case level == engine.SpaceCritical:"},
 			},
 		},
 		{
@@ -490,7 +490,7 @@ func removedRules() []removedRule {
 			code: "fleet-returning-volume", inFleet: true,
 			what: "The cluster removes a node for good once an empty one has taken its place.",
 			edits: []edit{
-				{"node/internal/control/replaced.go", "err := ro.Dir.Retire(ctx, id, records[at].Incarnation);", "_, err := ro.Remove(ctx, id, true);"},
+				{"node/internal/cluster/control/replaced.go", "err := ro.Dir.Retire(ctx, id, records[at].Incarnation);", "_, err := ro.Remove(ctx, id, true);"},
 			},
 		},
 		{
@@ -504,7 +504,7 @@ func removedRules() []removedRule {
 			code: "fleet-routine-work", inFleet: true,
 			what: "Health counts a learner that waits for its copy as a replica that is down.",
 			edits: []edit{
-				{"node/internal/health/account.go", "silentVoter := r.Role != base.RoleLearner && ", "silentVoter := "},
+				{"node/internal/cluster/health/account.go", "silentVoter := r.Role != base.RoleLearner && ", "silentVoter := "},
 			},
 		},
 		{

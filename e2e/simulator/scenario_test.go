@@ -10,7 +10,7 @@ import (
 
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/node"
 )
 

@@ -20,8 +20,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 const (

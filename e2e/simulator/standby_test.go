@@ -12,10 +12,10 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/workload"
-	"github.com/shardd/shardd/internal/backup"
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 )
 
 // copyCluster is a cluster that gets its rows from the archive. It has a network of its own.

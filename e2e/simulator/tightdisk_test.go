@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 

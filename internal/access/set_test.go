@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 func mustParse(t testing.TB, text string) *Document {

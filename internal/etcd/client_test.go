@@ -12,9 +12,9 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	pb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/etcdtest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 func connect(t *testing.T, cfg Config, urls ...string) *Client {

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/test/etcdtest"
 )
 
 const testPageSize = 1024

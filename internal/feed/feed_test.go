@@ -11,8 +11,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/golden"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 func TestAMapEqualsAnArray(t *testing.T) {

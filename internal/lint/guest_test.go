@@ -47,9 +47,9 @@ const systemCalls = "Exit|Exec|Kill|Setenv|Chdir|Chroot|Dup[23]|Umask|Setrlimit|
 
 // guestExceptions lists the uses of such names that an embedded node never reaches, or that only read.
 var guestExceptions = map[string]string{
-	"engine/open.go: os.Exit":                                  "only without Options.Fatal, which package embed always sets",
-	"internal/tracing/otlp/otlp.go: os.Setenv":                 "not with KeepEnvironment, which is set for an embedded node",
-	"node/internal/profiles/profiles.go: http.DefaultServeMux": "it only looks for the handlers of net/http/pprof",
+	"engine/open.go: os.Exit":                                       "only without Options.Fatal, which package embed always sets",
+	"node/internal/otlp/otlp.go: os.Setenv":                         "not with KeepEnvironment, which is set for an embedded node",
+	"node/internal/port/profiles/profiles.go: http.DefaultServeMux": "it only looks for the handlers of net/http/pprof",
 }
 
 func TestWhatAProgramLinksLeavesItsProcessAlone(t *testing.T) {

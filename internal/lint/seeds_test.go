@@ -12,7 +12,7 @@ import (
 )
 
 // ownSeeds are the directories whose tests need not follow package seeds: measurements, the simulator, and the comparison with etcd.
-var ownSeeds = []string{"bench/", "tools/", "e2e/simulator/", "e2e/etcd/", "internal/seeds/"}
+var ownSeeds = []string{"bench/", "tools/", "e2e/simulator/", "e2e/etcd/", "internal/test/seeds/"}
 
 var seedFromTime = regexp.MustCompile(`(?i)(seed\w* :?= |rand\.New\w*\().*time\.Now\(\)`)
 
@@ -60,7 +60,7 @@ func TestTestsTakeFixedSeeds(t *testing.T) {
 		}
 		if src := read(t, name); len(src) > 0 {
 			for _, use := range unfixedSeeds(t, src) {
-				t.Errorf("%s: %s does not follow SHARDD_SEED: use One, Rand, Each or Rapid of internal/seeds", name, use)
+				t.Errorf("%s: %s does not follow SHARDD_SEED: use One, Rand, Each or Rapid of internal/test/seeds", name, use)
 			}
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/rpc"
 )
 

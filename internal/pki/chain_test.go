@@ -10,8 +10,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/pkitest"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // described returns the problems and the notes of all certificates in a file.

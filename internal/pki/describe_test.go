@@ -15,7 +15,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 func TestWhatIsWrongWithACertificateIsSaid(t *testing.T) {

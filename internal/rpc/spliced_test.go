@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 func TestASplicedMessageIsThePlainOneOnTheWire(t *testing.T) {

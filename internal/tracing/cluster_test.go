@@ -23,8 +23,8 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
-	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testcluster"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
 

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/tracing"
 )
 

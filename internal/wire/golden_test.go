@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 // steps is one of each step of a Batch.

@@ -11,7 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 var shortBytes = rapid.SliceOfN(rapid.Byte(), 0, 64)

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 // atomicOps returns one valid operation of each kind that sessions and batches over several shards use.

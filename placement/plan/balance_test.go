@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // newTestView returns a view of stores with labels, and of shards with three voters. choose returns the stores of a

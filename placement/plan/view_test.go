@@ -11,9 +11,9 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
-	"github.com/shardd/shardd/internal/golden"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // desc returns a descriptor whose replica i+1 is on the i-th store.

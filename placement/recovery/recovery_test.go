@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/seeds"
 )
 
 // desc is a descriptor over user keys [start, end) with voters of ids 1..n on the stores.

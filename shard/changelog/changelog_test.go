@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 

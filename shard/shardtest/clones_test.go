@@ -9,10 +9,10 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport/simnet"
 )
 
 // TestACrashOfAllStoresAtAnySyncedBoundaryLosesNothingPromised runs writes, elections and cuts over three stores and

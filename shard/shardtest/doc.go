@@ -1,5 +1,5 @@
 // Package shardtest tests package shard as a cluster: real stores over the real engine in memory, joined by
-// transport/simnet, seen from outside only. It holds tests and nothing else.
+// internal/test/simnet, seen from outside only. It holds tests and nothing else.
 //
 // There are two ways to run a cluster, both inside a testing/synctest bubble, so that time is virtual and "nothing more
 // happens until a tick" is something that a test can wait for:

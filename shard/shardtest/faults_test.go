@@ -18,11 +18,11 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/seeds"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/internal/raftseed"
-	"github.com/shardd/shardd/transport/simnet"
 )
 
 // course describes a random run of a live cluster. Every run has lossy and cut links, power cuts, pauses, skewed clocks and leadership

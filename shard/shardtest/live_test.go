@@ -15,9 +15,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport/simnet"
 )
 
 // live is a cluster whose stores run on their own goroutines in virtual time. Only the goroutine that made it starts and crashes

@@ -18,13 +18,13 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/internal/raftseed"
 	"github.com/shardd/shardd/shard/liveness"
-	"github.com/shardd/shardd/transport/simnet"
 )
 
 const tick = 100 * time.Millisecond

@@ -9,7 +9,7 @@ import (
 	"github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/shardd/shardd/bench/peers/internal/front"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func open(t *testing.T, dir string) *pebble.DB {

@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // NewDB opens an empty database in memory until the test ends.

@@ -12,8 +12,8 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/base/basetest"
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/basetest"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 func enc(n int, put func([]byte)) []byte {

@@ -26,7 +26,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/governor"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // newReclaimer returns a Reclaimer over a bare Pebble with blob files and plenty of free space.

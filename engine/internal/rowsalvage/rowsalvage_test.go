@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestADamagedTableIsReplacedAndOnlyTheReplicaThatLostRowsIsMarked(t *testing.T) {

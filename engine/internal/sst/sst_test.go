@@ -11,7 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 func TestEveryCheckFindsADamagedOrTruncatedTable(t *testing.T) {

@@ -18,9 +18,9 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
-	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/keyfile"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/golden"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // ringOf returns keys that each repeat one hex digit.

@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {

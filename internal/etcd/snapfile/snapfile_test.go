@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/etcd/snapfile"
-	"github.com/shardd/shardd/internal/testutil"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // contents returns so many keys with values of one size, and a revision above theirs.

@@ -12,8 +12,8 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/node/internal/caller"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/call/caller"
+	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 

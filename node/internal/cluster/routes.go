@@ -17,7 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/members"
-	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"

@@ -15,11 +15,11 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
+	"github.com/shardd/shardd/cmd/shardctl/internal/doctor"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
-	"github.com/shardd/shardd/internal/doctor"
 	"github.com/shardd/shardd/internal/verdict"
 )
 

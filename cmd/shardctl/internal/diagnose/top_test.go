@@ -13,7 +13,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/test/golden"
 )
 
 // aBusyCluster has more nodes and shards than a small screen.

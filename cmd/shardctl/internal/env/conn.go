@@ -17,10 +17,10 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/contexts"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/contexts"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/rpc"
 )

@@ -13,10 +13,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/shardd/shardd/cmd/shardctl/internal/contexts"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/contexts"
 	"github.com/shardd/shardd/internal/pki"
 )
 

@@ -8,11 +8,11 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
-	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/cli"
 )
 

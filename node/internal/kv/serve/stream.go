@@ -1,0 +1,742 @@
+package serve
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/traffic"
+	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/transport"
+)
+
+const (
+	// answerFrame is where a frame of answers is cut while more are pending, in bytes.
+	answerFrame = 64 << 10
+	// streamScans bounds the scans of one stream that run or whose pages wait to be sent, since each holds a page.
+	streamScans = 8
+	// defaultOpTimeout is the life of an operation that names none.
+	defaultOpTimeout = 10 * time.Second
+	// noSlot marks an answer to an operation that took no slot.
+	noSlot = ^uint64(0)
+)
+
+// opStream serves one batched stream of operations.
+//
+//	reader     frame -> validated operations -> Gets that need no one else are answered at once (Store.ReadNow), in one frame
+//	           for the rest one Store.Write and one Store.ReadIndex per frame
+//	Complete   (store workers) -> done
+//	answers    done -> frame; confirmed Gets run here, Scans in the node's scan queue; sent at 64 KiB or when nothing
+//	           is pending
+//
+// While Gets wait for the disk, neither loop runs them (gets.go).
+//
+// Every operation in flight holds a slot. The slots bound what a stream may have open, whatever request ids the other
+// side uses. The answer loop runs in the gRPC handler of the stream, because only its return ends the stream.
+type opStream struct {
+	srv   *Server
+	m     *Member
+	class transport.Class
+	guard Guard // nil: of a node, which may do everything
+	fence Fence // nil: the same
+	share *quota.Account
+	s     *transport.Stream
+	wake  chan struct{} // capacity 1
+	taken chan struct{} // capacity 1: the answer loop has taken what was done
+	sent  prometheus.Counter
+	spans *streamSpans // nil: tracing is off
+	// reading is set while the reader answers operations itself: the stream must not end meanwhile.
+	reading atomic.Bool
+
+	pages pageRoom
+
+	nextTrace     time.Duration // the reader's: when a request is followed again
+	nextGetSample time.Duration // the same, of Gets that are answered at once
+
+	mu struct {
+		sync.Mutex
+		slots   []slot
+		free    []uint64
+		open    int                       // slots in use
+		bytes   int                       // of their operations
+		low     struct{ open, bytes int } // the part of both that low-priority operations take
+		done    []finished
+		gets    getQueue
+		direct  int   // of done: answers without a slot
+		readErr error // set once the reader has ended
+		dead    bool  // nothing can be sent any more
+	}
+
+	answers struct { // owned by the answer loop
+		buf      []byte
+		batch    []finished
+		released []uint64
+		followed []followed // in buf
+	}
+}
+
+type slot struct {
+	op    wire.Op
+	size  int
+	until time.Duration // nobody waits for it after that
+	trace *shard.Trace
+	again bool // the read has waited for a lock or an expired row
+}
+
+// finished is an operation that has its answer, or a read that may now run (OK with encoded nil).
+type finished struct {
+	slot    uint64
+	answer  wire.Answer
+	encoded []byte        // the whole answer of a read that has run elsewhere
+	took    time.Duration // the look-up of such a Get
+}
+
+// acceptStream refuses a stream while the node starts or stops.
+func (s *Server) acceptStream() (func(transport.Class, *transport.Stream) error, error) {
+	m, err := s.cfg.Member()
+	if err != nil {
+		return nil, err
+	}
+	return func(class transport.Class, ts *transport.Stream) error { return s.serveStream(m, class, ts) }, nil
+}
+
+func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Stream) error {
+	s.calls.enter()
+	defer s.calls.leave()
+	s.readers.Add(1) // until the stream is abandoned, it may start goroutines for its Gets
+	defer s.readers.Done()
+	st := &opStream{
+		srv: s, m: m, class: class, s: ts, wake: make(chan struct{}, 1),
+		taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
+		pages: pageRoom{srv: s},
+	}
+	if class == transport.ClassClient {
+		st.guard, st.share = s.cfg.Guard(ts.Context()), s.cfg.Account(ts.Context())
+	}
+	if class == transport.ClassClient && s.cfg.Fence != nil {
+		st.fence = s.cfg.Fence(ts.Context())
+	}
+	if s.cfg.Tracer != nil {
+		st.spans = newStreamSpans(s.cfg.Tracer, st)
+		defer st.spans.close()
+	}
+	defer st.pages.release(true)
+	defer st.abandon()
+	s.metrics.streams.Inc()
+	defer s.metrics.streams.Dec()
+	// The reader ends when this handler has returned, or before; Wait joins it.
+	s.readers.Go(func() {
+		err := st.read()
+		st.mu.Lock()
+		st.mu.readErr = err
+		st.mu.Unlock()
+		ctxutil.Poke(st.wake)
+	})
+	return st.answer()
+}
+
+// read takes frames until the other side closes the stream (io.EOF) or it breaks.
+func (st *opStream) read() error {
+	frames, ops := st.srv.metrics.frames.WithLabelValues("in"), st.srv.metrics.ops.WithLabelValues(st.class.String())
+	low, err := asksLowPriority(st.s.Context())
+	if err != nil {
+		return err
+	}
+	in := inbound{low: low}
+	if st.class == transport.ClassClient {
+		in.owner = wire.OwnerOf(st.share.Name())
+	}
+	for {
+		frame, err := st.s.Recv()
+		if err != nil {
+			return err
+		}
+		frames.Inc()
+		err = in.parse(frame, st.class)
+		if st.spans != nil {
+			st.spans.arrive(&in)
+		}
+		st.deny(&in)
+		st.charge(&in)
+		if in.gets {
+			st.srv.scans.NoteGet()
+		}
+		ops.Add(float64(len(in.ops)))
+		if werr := st.awaitTaken(); werr != nil {
+			return werr
+		}
+		st.reading.Store(true) // before it looks whether the node drains
+		serr := st.submit(&in)
+		st.reading.Store(false)
+		if ctxutil.IsClosed(st.srv.cfg.Drain) {
+			ctxutil.Poke(st.wake)
+		}
+		if serr != nil {
+			return serr
+		}
+		if err != nil {
+			return status.Errorf(codes.InvalidArgument, "operation stream: %v", err)
+		}
+	}
+}
+
+// awaitTaken stops the reader while too many refusals wait to be sent. Refusals hold no slot, so a client that sends
+// nonsense and reads no answers could otherwise fill the memory. The flow control of gRPC then stops the client.
+func (st *opStream) awaitTaken() error {
+	for {
+		st.mu.Lock()
+		over := st.mu.direct > st.srv.cfg.StreamOps
+		st.mu.Unlock()
+		if !over {
+			return nil
+		}
+		select {
+		case <-st.taken:
+		case <-st.s.Context().Done():
+			return st.s.Context().Err()
+		}
+	}
+}
+
+// send sends a frame of answers, which is the transport's from then on.
+func (st *opStream) send(buf []byte) error {
+	if st.spans != nil {
+		ended := st.spans.answered(buf)
+		defer st.spans.record(ended)
+	}
+	if err := st.s.Send(buf); err != nil {
+		return fmt.Errorf("send answers: %w", err)
+	}
+	st.sent.Inc()
+	return nil
+}
+
+// submit gives the operations of one frame to the store. An error means that nothing can be sent any more.
+func (st *opStream) submit(in *inbound) error {
+	defer in.release()
+	now, draining := st.srv.cfg.Clock.Boot(), ctxutil.IsClosed(st.srv.refuse)
+	if !draining && !st.srv.gets.cold.Load() {
+		if left, err := st.readNow(in, now); left == 0 || err != nil {
+			st.meter().Count(traffic.Read, len(in.ops)-left)
+			return err
+		}
+	}
+	in.writes, in.reads = in.writes[:0], in.reads[:0]
+	direct, fencedWrites := 0, 0
+	var batches []uint64 // slots
+	room, held := st.share.Room(), int64(0)
+	st.mu.Lock()
+	for i := range in.ops {
+		p := &in.ops[i]
+		if p.done {
+			continue
+		}
+		if st.refuseLocked(in, p, draining, room-held) {
+			direct++
+			continue
+		}
+		held += int64(len(p.raw))
+		id := st.takeLocked(p)
+		timeout := cmp.Or(time.Duration(p.op.Timeout)*time.Millisecond, defaultOpTimeout)
+		st.mu.slots[id].until = now + timeout
+		if p.fenced {
+			st.srv.readers.Go(func() { st.submitFenced(id, now+timeout) })
+			if p.op.Code.IsWrite() {
+				fencedWrites++
+			}
+		} else if p.op.Code == wire.OpTransact {
+			batches = append(batches, id)
+		} else if p.op.Code.IsWrite() {
+			in.writes = append(in.writes, shard.WriteRequest{
+				Shard: p.op.Shard, Version: p.op.Version, Req: id, Raw: p.raw, Deadline: now + timeout, Waiter: st, Low: p.op.Low,
+			})
+		} else {
+			in.reads = append(in.reads, readRequest(&p.op, id, now+timeout, st))
+		}
+	}
+	st.mu.direct += direct
+	if !st.mu.dead {
+		st.share.Hold(held)
+	}
+	st.mu.Unlock()
+	if direct > 0 {
+		ctxutil.Poke(st.wake)
+	}
+	st.countFrame(in, direct, len(batches), fencedWrites)
+	st.follow(in, now)
+	if st.spans != nil {
+		st.spans.follow(in)
+	}
+	if len(in.writes) > 0 {
+		st.m.Store.Write(in.writes)
+	}
+	if len(in.reads) > 0 {
+		st.m.Store.ReadIndex(in.reads)
+	}
+	for _, id := range batches {
+		op, _ := st.wanted(id)
+		coordinate(st.m.Store, st.m.Batches, st.srv.cfg.Clock, op, clientOf(st.s.Context()), st.timeBatch(id, now))
+	}
+	return nil
+}
+
+// refuseLocked answers an operation that must not reach the store, and reports whether it has done so. room is how many bytes the
+// client's quota has left.
+func (st *opStream) refuseLocked(in *inbound, p *parsed, draining bool, room int64) bool {
+	switch req := p.op.Req; {
+	case p.over:
+		st.busyLocked(req, in.tooMany.pauseMS, in.tooMany.why)
+	case p.denied:
+		st.directLocked("denied", wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Req: req, Payload: []byte(p.refused)})
+	case p.refused != "":
+		st.directLocked("invalid", wire.Answer{Code: wire.Invalid, Req: req, Payload: []byte(p.refused)})
+	case p.op.Code == wire.OpReadIndex && st.m.wrongIndexTarget(&p.op) != "":
+		st.directLocked("misdirected", wire.Answer{Code: wire.Unavailable, Req: req, Payload: []byte(st.m.wrongIndexTarget(&p.op))})
+	case draining:
+		st.directLocked("stopping", wire.Answer{Code: wire.Unavailable, Req: req, Payload: []byte("the node is stopping")})
+	case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
+		return false
+	case st.fullLocked(p):
+		st.busyLocked(req, busyBackoffMS, fmt.Appendf(nil, "the stream already has %d operations with %d bytes in flight",
+			st.mu.open, st.mu.bytes))
+	case int64(min(len(p.raw), base.MaxBatchSize)) > room: // the largest transaction is larger than the smallest quota
+		in.tooLarge.add(st.share, quota.Bytes, 1, busyBackoffMS)
+		st.busyLocked(req, in.tooLarge.pauseMS, in.tooLarge.why)
+	default:
+		return false
+	}
+	return true
+}
+
+// fullLocked reports whether the stream has no room for an operation. Low-priority operations may wait for a long time, so
+// together they get only half of the room.
+func (st *opStream) fullLocked(p *parsed) bool {
+	mu, ops, bytes := &st.mu, st.srv.cfg.StreamOps, st.srv.cfg.StreamBytes
+	return mu.open >= ops || mu.bytes+len(p.raw) > bytes && mu.open > 0 ||
+		p.op.Low && mu.low.open > 0 && (mu.low.open >= ops/2 || mu.low.bytes+len(p.raw) > bytes/2)
+}
+
+// readRequest asks the store for the right to run a read, or for the index that a read elsewhere needs.
+func readRequest(op *wire.Op, req uint64, deadline time.Duration, w shard.Waiter) shard.ReadRequest {
+	return shard.ReadRequest{
+		Shard: op.Shard, Version: op.Version, Key: op.Key, End: scanEnd(op), Req: req, Deadline: deadline, Waiter: w,
+		Follower: op.Flags&wire.FlagFollower != 0 || op.Past == wire.PastRead, MaxAge: time.Duration(op.MaxAge) * time.Millisecond,
+		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.Timestamp,
+	}
+}
+
+// scanEnd returns where the range of a read ends, nil if it reads one key.
+func scanEnd(op *wire.Op) []byte {
+	if op.Code == wire.OpScan {
+		return op.Value
+	}
+	return nil
+}
+
+// busyBackoffMS is the pause that a refused client is asked for.
+const busyBackoffMS = 20
+
+// directLocked queues the answer to an operation that has taken no slot, and counts it under a reason.
+func (st *opStream) directLocked(reason string, a wire.Answer) {
+	st.mu.done = append(st.mu.done, finished{slot: noSlot, answer: a})
+	st.srv.metrics.refused.WithLabelValues(reason).Inc()
+}
+
+// busyLocked answers an operation that may be tried again after a pause.
+func (st *opStream) busyLocked(req, pauseMS uint64, text []byte) {
+	st.directLocked("busy", wire.Answer{Code: wire.Busy, Req: req, Arg: pauseMS, Payload: text})
+}
+
+func (st *opStream) takeLocked(p *parsed) uint64 {
+	var id uint64
+	if k := len(st.mu.free); k > 0 {
+		id, st.mu.free = st.mu.free[k-1], st.mu.free[:k-1]
+	} else {
+		id = uint64(len(st.mu.slots))
+		st.mu.slots = append(st.mu.slots, slot{})
+	}
+	st.mu.slots[id] = slot{op: p.op, size: len(p.raw)}
+	st.mu.open++
+	st.mu.bytes += len(p.raw)
+	if p.op.Low {
+		st.mu.low.open++
+		st.mu.low.bytes += len(p.raw)
+	}
+	return id
+}
+
+// Complete implements shard.Waiter; req is a slot.
+func (st *opStream) Complete(req uint64, a wire.Answer) {
+	st.push(finished{slot: req, answer: a})
+}
+
+func (st *opStream) push(f finished) {
+	st.mu.Lock()
+	if st.queueGetLocked(&f) {
+		st.mu.Unlock()
+		return
+	}
+	st.mu.done = append(st.mu.done, f)
+	first := len(st.mu.done) == 1
+	st.mu.Unlock()
+	if first {
+		ctxutil.Poke(st.wake)
+	}
+}
+
+// answer is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
+// other side has closed the stream, or the node drains.
+func (st *opStream) answer() error {
+	ctx, drain := st.s.Context(), st.srv.cfg.Drain
+	for {
+		select {
+		case <-st.wake:
+		case <-drain:
+			drain = nil
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		case <-st.srv.cfg.Halt:
+			return status.Error(codes.Unavailable, "the node was stopped")
+		}
+		for st.take() {
+			if err := st.encode(); err != nil {
+				return err
+			}
+		}
+		if err := st.flush(); err != nil {
+			return err
+		}
+		if ended, err := st.ended(ctx, drain == nil); ended {
+			return err
+		}
+	}
+}
+
+// take hands finished operations to the answer loop, and frees the slots of those that it has answered.
+func (st *opStream) take() bool {
+	a := &st.answers
+	clear(a.batch)
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	before := st.mu.bytes
+	for _, id := range a.released {
+		st.mu.bytes -= st.mu.slots[id].size
+		if st.mu.slots[id].op.Low {
+			st.mu.low.open--
+			st.mu.low.bytes -= st.mu.slots[id].size
+		}
+		st.mu.slots[id] = slot{}
+		st.mu.free = append(st.mu.free, id)
+		st.mu.open--
+	}
+	a.released = a.released[:0]
+	st.share.Hold(int64(st.mu.bytes - before))
+	a.batch, st.mu.done = st.mu.done, a.batch[:0]
+	if q := &st.mu.gets; q.unsent > 0 {
+		q.unsent = 0
+		st.startGettersLocked(len(q.waiting) - q.running)
+	}
+	if st.mu.direct > 0 {
+		st.mu.direct = 0
+		ctxutil.Poke(st.taken)
+	}
+	return len(a.batch) > 0
+}
+
+// ended reports whether the stream is over and with which status.
+func (st *opStream) ended(ctx context.Context, draining bool) (bool, error) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	err := st.mu.readErr
+	if err != nil && !errors.Is(err, io.EOF) && ctx.Err() != nil {
+		return true, err
+	}
+	if err == nil && !draining || st.mu.open > 0 || len(st.mu.done) > 0 || st.reading.Load() {
+		return false, nil
+	}
+	switch {
+	case errors.Is(err, io.EOF):
+		return true, nil
+	case err != nil:
+		return true, err
+	}
+	return true, status.Error(codes.Unavailable, "the node is stopping")
+}
+
+// abandon ends the stream: what comes in from now on is dropped, and the client is rid of what the store still completes.
+func (st *opStream) abandon() {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.mu.dead = true
+	st.releaseGetsLocked(st.mu.gets.large)
+	st.share.Hold(-int64(st.mu.bytes))
+}
+
+// encode turns one batch of finished operations into answers.
+func (st *opStream) encode() error {
+	a := &st.answers
+	for i := range a.batch {
+		f := &a.batch[i]
+		if f.slot == noSlot {
+			a.buf = f.answer.Append(st.room(f.answer.Size()))
+		} else {
+			st.encodeSlot(f)
+		}
+		if len(a.buf) >= answerFrame {
+			if err := st.flush(); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (st *opStream) encodeSlot(f *finished) {
+	a := &st.answers
+	// The slot is ours until it is released, but the table may grow under the reader.
+	st.mu.Lock()
+	op := &st.mu.slots[f.slot].op
+	code, req, trace := op.Code, op.Req, st.mu.slots[f.slot].trace
+	read := code.IsRead() && f.answer.Code == wire.OK
+	page := op.ReadsPage()
+	var get wire.Op
+	if read && !page {
+		get = *op
+		if len(f.encoded) >= answerFrame {
+			st.releaseGetsLocked(1)
+		}
+	}
+	st.mu.Unlock()
+	var took time.Duration
+	at := len(a.buf)
+	switch {
+	case f.encoded != nil && code == wire.OpGet:
+		a.buf, took = append(st.room(len(f.encoded)), f.encoded...), f.took
+		transport.PutBuffer(f.encoded)
+	case f.encoded != nil:
+		a.buf = append(st.room(len(f.encoded)), f.encoded...)
+		transport.PutBuffer(f.encoded)
+		st.pages.release(false)
+	case read && page:
+		st.queueScan(f.slot)
+		return // the slot stays until the page is there
+	case read && trace != nil:
+		from := st.srv.cfg.Clock.Boot()
+		a.buf = st.readInto(&get, st.room(wire.AnswerHeaderSize))
+		took = st.srv.cfg.Clock.Boot() - from
+		st.srv.gets.note(took)
+	case read:
+		a.buf = st.readInto(&get, st.room(wire.AnswerHeaderSize))
+	default:
+		f.answer.Req = req
+		if st.guard != nil {
+			st.guard.Answered(&f.answer)
+		}
+		a.buf = f.answer.Append(st.room(f.answer.Size()))
+	}
+	if read && len(a.buf) > at && wire.IsLocked(a.buf[at:]) {
+		st.awaitLocks(f.slot, a.buf[at:])
+		a.buf = a.buf[:at]
+		return
+	}
+	if trace != nil {
+		a.followed = append(a.followed, followed{trace: trace, write: code.IsWrite(), read: took})
+	}
+	a.released = append(a.released, f.slot)
+}
+
+// awaitLocks has a read that has met a lock or an expired row run again once that is gone.
+func (st *opStream) awaitLocks(id uint64, answer []byte) {
+	var a wire.Answer
+	_, _ = wire.DecodeAnswer(answer, &a) // encoded here
+	st.mu.Lock()
+	st.mu.slots[id].again = true
+	st.mu.slots[id].op.NoteWait(&a)
+	op, until := st.mu.slots[id].op, st.mu.slots[id].until
+	st.mu.Unlock()
+	await(st.m.Store, &op, &a, readRequest(&op, id, until, st))
+}
+
+// await completes a request once a read may run again whose answer has wire.FlagLocked.
+func await(store *shard.Store, op *wire.Op, a *wire.Answer, req shard.ReadRequest) {
+	if a.Flags&wire.FlagDue != 0 {
+		store.AwaitExpiry(op, a, req)
+	} else {
+		store.AwaitLocks(op, req)
+	}
+}
+
+// room returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
+func (st *opStream) room(n int) []byte {
+	if st.answers.buf == nil {
+		return transport.GetBuffer(max(2*answerFrame, n)) // the last answer may reach over the cut
+	}
+	return st.answers.buf
+}
+
+func (st *opStream) flush() error {
+	a := &st.answers
+	if len(a.buf) == 0 {
+		return nil
+	}
+	buf := a.buf
+	a.buf = nil
+	if err := st.send(buf); err != nil {
+		return err
+	}
+	if len(a.followed) > 0 {
+		st.srv.metrics.latency.left(a.followed, st.srv.cfg.Clock.Boot(), st.meter())
+		clear(a.followed)
+		a.followed = a.followed[:0]
+	}
+	return nil
+}
+
+// requestID returns the request id of an operation that could not be decoded, if its header reaches that far.
+func requestID(b []byte) (uint64, bool) {
+	if len(b) < 16 {
+		return 0, false
+	}
+	return binary.BigEndian.Uint64(b[8:]), true
+}
+
+// inbound is one frame of operations, decoded and checked. It is reused from frame to frame.
+type inbound struct {
+	ops    []parsed
+	writes []shard.WriteRequest
+	reads  []shard.ReadRequest
+
+	tooMany, tooLarge excess
+	low               bool   // all writes and scans of the stream have low priority
+	owner             uint32 // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
+	gets              bool   // the frame has a get to which long scans yield
+}
+
+// parsed is one operation of a frame; key, value and raw point into it.
+type parsed struct {
+	op      wire.Op
+	raw     []byte
+	refused string // why it is answered Invalid, "" if it is fine
+	denied  bool   // refused because the client may not do it
+	fenced  bool   // it has to pass the fence before it runs
+	done    bool   // answered already
+	over    bool   // refused because the client asks too much at once
+}
+
+// maxRetained bounds the operations whose slots an idle inbound keeps.
+const maxRetained = 4096
+
+// parse decodes a frame into in.ops. It marks an invalid operation as refused and goes on with the next. An error means
+// that the rest of the frame cannot be decoded, which ends the stream.
+func (in *inbound) parse(frame []byte, class transport.Class) error {
+	in.ops, in.gets = in.ops[:0], false
+	for len(frame) > 0 {
+		var p parsed
+		raw, rest, err := wire.DecodeOp(frame, &p.op)
+		if err != nil {
+			id, ok := requestID(frame)
+			if ok {
+				p.op.Req, p.refused = id, err.Error()
+				in.ops = append(in.ops, p)
+			}
+			total := uint64(0)
+			if len(frame) >= wire.HeaderSize {
+				total = uint64(binary.BigEndian.Uint32(frame))
+			}
+			if total < wire.HeaderSize || total > uint64(len(frame)) {
+				return err
+			}
+			frame = frame[total:]
+			continue
+		}
+		frame, p.raw = rest, raw
+		if p.op.Code.HasPriority() {
+			p.op.Low = wire.UnmarkLow(raw) || in.low
+			p.op.Flags &^= wire.FlagLowPriority
+		}
+		if p.op.Code == wire.OpScan {
+			p.op.TakeScanTag()
+			p.op.Owner = cmp.Or(in.owner, p.op.Owner)
+			p.op.Low = p.op.Owner != 0 && (p.op.Low || in.low) // the cluster's own scans never yield
+		}
+		in.gets = in.gets || isClientGet(&p.op)
+		p.op.TakeNamed(raw)
+		if err := check(&p.op, class); err != nil {
+			p.refused = err.Error()
+		}
+		in.ops = append(in.ops, p)
+	}
+	return nil
+}
+
+// release drops the references into the frame.
+func (in *inbound) release() {
+	clear(in.ops)
+	clear(in.writes)
+	clear(in.reads)
+	in.tooMany.end()
+	in.tooLarge.end()
+	if cap(in.ops) > maxRetained {
+		*in = inbound{low: in.low, owner: in.owner}
+	}
+}
+
+// check applies the limits of every operation and the spaces that a class of streams may touch.
+func check(op *wire.Op, class transport.Class) error {
+	if err := op.Validate(); err != nil {
+		return err
+	}
+	if op.Code.BetweenNodes() {
+		if class != transport.ClassNode {
+			return fmt.Errorf("%s is only allowed between nodes: %w", op.Code, wire.ErrInvalid)
+		}
+		return nil
+	}
+	if op.HasRequestID() && class != transport.ClassNode { // a client could name the request of another principal
+		return fmt.Errorf("%s: only nodes may send a session without a timestamp: %w", op.Code, wire.ErrInvalid)
+	}
+	if op.Code.IsWrite() == op.Code.IsRead() {
+		return fmt.Errorf("%s is not a standalone operation: %w", op.Code, wire.ErrInvalid)
+	}
+	if err := checkSpace(op.Code, op.Key, op.Value, class); err != nil {
+		return err
+	}
+	for _, s := range wire.Steps(op.Steps()) {
+		if err := checkSpace(s.Code, s.Key, s.End(), class); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkSpace says whether a stream of a class may touch a key or range. A point key needs a byte after its space.
+func checkSpace(code wire.OpCode, key, end []byte, class transport.Class) error {
+	ranged := code.OnRange() || code == wire.OpCheckRange
+	routesOnly := code == wire.OpBatch || code == wire.OpTransact || code == wire.OpClaim
+	space := key[0]
+	switch {
+	case space != base.SpaceUser && space != base.SpaceSystem:
+		return fmt.Errorf("%s: key in unknown space %#02x: %w", code, space, wire.ErrInvalid)
+	case class != transport.ClassNode && space != base.SpaceUser:
+		return fmt.Errorf("%s: clients may not access the system space: %w", code, wire.ErrInvalid)
+	case ranged && string(end) > string([]byte{space + 1}):
+		return fmt.Errorf("%s: range leaves its key space: %w", code, wire.ErrInvalid)
+	case !ranged && !routesOnly && len(key) < 2:
+		return fmt.Errorf("%s: empty key: %w", code, wire.ErrInvalid)
+	}
+	return nil
+}

@@ -1,0 +1,111 @@
+package watch
+
+import (
+	"bytes"
+	"log/slog"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"pgregory.net/rapid"
+
+	"github.com/shardd/shardd/internal/budget"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/test/seeds"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/changelog"
+)
+
+// testRooms returns a function that creates rooms in one new pool.
+func testRooms(t *testing.T, limit int64, gone func(string, time.Duration) bool) func() *room {
+	s := &Service{cfg: Config{Gone: gone, Logger: slog.New(slog.DiscardHandler)}, memoryWaits: prometheus.NewCounter(prometheus.CounterOpts{})}
+	pool := budget.New(limit, smallResponse)
+	return func() *room { return s.newRoom(t.Context(), pool, "") }
+}
+
+// chunkOf returns what a history of [b, y) makes of the events of a shard that reaches beyond it.
+func chunkOf(events []feed.Event) *changelog.Chunk {
+	l := changelog.New(1<<20, time.Hour)
+	h := l.Open(wire.Span{Start: []byte("b"), End: []byte("y")}, func() feed.Map[uint64] { return nil })
+	l.Append([]byte("a"), []byte("z"), events)
+	return h.Read([]uint64{0}).Chunks[0]
+}
+
+func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
+	newRoom := testRooms(t, 1<<20, nil)
+	rapid.Check(seeds.Rapid(t), func(rt *rapid.T) {
+		var events []feed.Event
+		for i := range uint64(rapid.IntRange(1, 4).Draw(rt, "events")) {
+			e := feed.Event{Kind: feed.Put, Key: []byte{rapid.ByteRange('b', 'x').Draw(rt, "key")}, Stamp: 5 + i}
+			if e.Version = e.Stamp - rapid.Uint64Range(0, 4).Draw(rt, "early"); rapid.IntRange(0, 5).Draw(rt, "kind") == 5 {
+				e.Kind, e.Value = feed.DeleteRange, []byte("z")
+			}
+			events = append(events, e)
+		}
+		var at feed.Map[feed.Position]
+		bounds := rapid.SampledFrom([]string{"by", "by", "bm", "my", "bmy"}).Draw(rt, "bounds")
+		for i := range len(bounds) - 1 {
+			stamp := rapid.Uint64Range(0, 8).Draw(rt, "stamp")
+			at = at.Add(bounds[i:i+1], bounds[i+1:i+2], feed.Position{Stamp: stamp, Mark: rapid.Uint64Range(0, stamp).Draw(rt, "mark")})
+		}
+		c, count := chunkOf(events), uint32(0)
+		var want []byte
+		eachNew(c, at, func(e *feed.Event) { want, count = e.Append(want), count+1 })
+		p := poll{builder: builder{room: newRoom()}}
+		if !p.readChunk(c, &at) || !bytes.Equal(bytes.Join(p.parts, nil), want) || p.count != count || p.held != len(want) {
+			rt.Fatalf("%+v, want %d events in %q", p.events, count, want)
+		}
+		if slices.ContainsFunc(at, func(p feed.Piece[feed.Position]) bool { return p.Value.Stamp < c.Stamp }) {
+			rt.Fatalf("%v, want all at %d", at, c.Stamp)
+		}
+	})
+	c, p := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}}), poll{builder: builder{room: newRoom()}}
+	if !p.readChunk(c, &feed.Map[feed.Position]{{Start: "b", End: "y"}}) || &p.parts[0][0] != &c.Events[0] {
+		t.Error("a reader that lacks all of a chunk gets a copy")
+	}
+}
+
+func TestEventsWithoutRoomAreNotBuilt(t *testing.T) {
+	const size = 100 << 10
+	newRoom := testRooms(t, size, nil)
+	if !newRoom().fit(size) {
+		t.Fatal("no room in an empty budget")
+	}
+	large := feed.Event{Kind: feed.Put, Key: []byte("k"), Value: make([]byte, size), Version: 2, Stamp: 2}
+	c := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}, large})
+	for stamp := range uint64(2) { // it would be shared, and copied
+		p, at := poll{builder: builder{room: newRoom()}}, feed.Map[feed.Position]{{Start: "b", End: "y"}}
+		at[0].Value.Stamp = stamp
+		if p.readChunk(c, &at) || p.addRow(&large) || len(p.parts) > 0 || p.need < size || at[0].Value.Stamp != stamp {
+			t.Errorf("from %d: %d parts, needs %d bytes, is at %v", stamp, len(p.parts), p.need, at)
+		}
+		if !p.addRow(&feed.Event{Kind: feed.Row, Key: []byte("small")}) {
+			t.Error("a small response finds no room")
+		}
+	}
+}
+
+// The wait of a message for earlier messages is not held against the reader.
+func TestUnreadResponsesMakeWayForThoseThatWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const limit = 64 << 10
+		newRoom := testRooms(t, limit, func(_ string, still time.Duration) bool { return still == 0 })
+		unread, next := newRoom(), newRoom()
+		unread.wait(t.Context(), 2*limit, stallAfter) // more than there is: it has to be alone
+		gone := unread.lend()
+		time.Sleep(sendTimeout * 2 / 3)
+		unread.sent()
+		unread.release()
+		began := time.Now()
+		if !next.wait(t.Context(), limit, 2*sendTimeout) || time.Since(began) != sendTimeout {
+			t.Fatalf("the next response has %d bytes after %s", next.size(), time.Since(began))
+		}
+		gone()
+		next.release()
+		if next.pool.Used() != 0 {
+			t.Errorf("%d bytes are left", next.pool.Used())
+		}
+	})
+}

@@ -1,0 +1,148 @@
+// Package watch serves watches (docs/design/watch.md). The node that a client calls polls one replica of each shard, its own if
+// possible, and keeps the other replicas on standby. Each poll carries the reader's positions, so polls are idempotent.
+//
+//	serve.go    the clients' RPCs
+//	origin.go   detects readers that come from an earlier cluster with the same id
+//	watcher.go  one watch: which replica it polls for which keys, and its watermarks
+//	fence.go    leaves out the rows of keyspaces
+//	send.go     sends responses to the client
+//	poll.go     a replica's response to a poll
+//	past.go     serves a reader whom the history does not reach back to
+//	memory.go   the memory limit for events
+//	changes.go  a feed, which sends the changes in the archive instead of polling replicas
+//
+// The package stores nothing on disk or in a Raft log, and runs no timer while there is no watch.
+package watch
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/budget"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/governor"
+	"github.com/shardd/shardd/internal/promutil"
+	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/scanqueue"
+	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/shard"
+)
+
+// Config says for which node watches are served. All fields but Scans and Governor are required.
+type Config struct {
+	Cluster base.ClusterID
+	Node    base.StoreID
+	Store   *shard.Store
+	Router  *router.Router
+	Clock   clock.Clock
+	Scans   *scanqueue.Queue
+	// CreatedMS returns the time of the cluster's init from its record, in Unix milliseconds.
+	CreatedMS func(context.Context) (uint64, error)
+	// Peers returns the other nodes of the cluster, and Dial the connection to one.
+	Peers func() []base.StoreID
+	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
+
+	// Archive is backups.Service.Extent. Feeds read the archive through Storage, and yield as Governor says.
+	Archive  func(context.Context, backup.Timeline) (backup.Extent, error)
+	Storage  backup.Access
+	Governor *governor.Governor
+
+	// MaxWatches bounds the watches of this node's clients, and MaxUnsentBytes the events that wait for them. Those for other
+	// nodes may take a quarter of that in addition.
+	MaxWatches     int
+	MaxUnsentBytes int64
+	// Gone reports whether the connection from an address is closed. It closes one on which nothing could be sent for so long.
+	Gone func(from string, still time.Duration) bool
+
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+}
+
+// Service serves the calls of WatchService and WatchPeerService.
+type Service struct {
+	cfg       Config
+	open      quota.Slots
+	createdMS atomic.Uint64 // 0 until a watch has needed it
+	watches   sync.Map      // listed, as keys
+	// A watch holds room while it polls another node. With one budget, two nodes could each wait for the other.
+	forClients, forNodes *budget.Pool
+	manifests            *semaphore.Weighted // capacity 1; see withManifests
+
+	events, fed, lost, failovers, memoryWaits prometheus.Counter
+
+	ctx     context.Context // ends with Run
+	cancel  context.CancelFunc
+	mu      sync.Mutex     // orders enter and cancel
+	running sync.WaitGroup // calls that use the store
+}
+
+// New returns a Service. It takes calls until Run has ended.
+func New(cfg Config) *Service {
+	s := &Service{cfg: cfg, manifests: semaphore.NewWeighted(1)}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	f := promutil.With(cfg.Registerer)
+	s.events = f.Counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")
+	s.fed = f.Counter("shardd_watch_feed_events_total", "Rows and changes sent from the archive to the consumers of feeds. `shardctl watches` lists them.")
+	s.lost = f.Counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The process "+
+		"log names the watcher. Make the watcher read faster, or raise watch-history.")
+	s.failovers = f.Counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+
+		"merges and moves cause a few. If this keeps rising, see `shardctl health`.")
+	s.memoryWaits = f.Counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
+		"look for blocked readers in `shardctl watches`, or give the node more memory.")
+	s.forClients, s.forNodes = budget.New(cfg.MaxUnsentBytes, smallResponse), budget.New(cfg.MaxUnsentBytes/4, smallResponse)
+	f.GaugeFunc("shardd_watch_open", "Open watches of this node's clients. `shardctl watches` shows their owners.",
+		func() float64 { return float64(s.open.Taken()) })
+	f.GaugeFunc("shardd_watch_unsent_bytes",
+		"Bytes of events that watchers have not read yet. `shardctl watches` shows slow watchers as blocked.",
+		func() float64 { return float64(s.forClients.Used() + s.forNodes.Used()) })
+	f.GaugeFunc("shardd_watch_history_bytes", "Memory used by the change logs of watched ranges. It normally grows to watch-history.",
+		func() float64 {
+			_, bytes := cfg.Store.HistorySize()
+			return float64(bytes)
+		})
+	f.GaugeFunc("shardd_watch_recent_bytes", "Memory used by the changes of the last seconds to all keys, from which a watch can "+
+		"start. It is at most a quarter of watch-history, and 0 on an idle node.", func() float64 { return float64(cfg.Store.RecentBytes()) })
+	f.GaugeFunc("shardd_watch_ranges",
+		"Key ranges for which this node keeps a change log. It does so while a client of any node watches the range, and for a while "+
+			"afterwards.", func() float64 {
+			ranges, _ := cfg.Store.HistorySize()
+			return float64(ranges)
+		})
+	return s
+}
+
+// Run waits for the end of ctx, and then ends all calls. It does not wait for readers.
+func (s *Service) Run(ctx context.Context) error {
+	<-ctx.Done()
+	s.mu.Lock()
+	s.cancel()
+	s.mu.Unlock()
+	s.running.Wait()
+	return nil
+}
+
+// enter adds one to running, unless the node is stopping.
+func (s *Service) enter() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ctx.Err() != nil {
+		return s.stopping()
+	}
+	s.running.Add(1)
+	return nil
+}
+
+func (s *Service) stopping() error {
+	return status.Errorf(codes.Unavailable, "%s is stopping", s.cfg.Node)
+}

@@ -1,0 +1,71 @@
+package authz
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/shardd/shardd/node/internal/call/caller"
+	"github.com/shardd/shardd/node/internal/port/console"
+	"github.com/shardd/shardd/transport"
+)
+
+// DataGate decides who may use the HTTP API for data. It has the same modes as the console, because many operators expose the HTTP
+// address for its metrics alone. The call of an admitted request is then authorized like that of a gRPC client.
+type DataGate struct {
+	Authorizer *Authorizer
+	Anonymous  console.Anonymous // which callers without credentials get in
+	Off        bool              // nobody gets in
+}
+
+// Admit implements httpapi.Gate.
+func (g DataGate) Admit(ctx context.Context, r *http.Request, method string) (_ context.Context, principal string, _ error) {
+	p, err := g.Authorizer.admit(ctx, method)
+	switch {
+	case g.Off:
+		err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
+			"the node runs with --http-data off or --console off, so its HTTP address serves no data: use gRPC, or start the node "+
+				"with --http-data auto")
+	case p.who.Encrypted && p.who.Serial == "" && caller.Token(ctx) == "":
+		err = transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
+			`a certificate of the cluster or a token is needed: give curl --cert and --key, or -H "Authorization: Bearer TOKEN"`)
+	case err == nil && p.who.Anonymous() && g.Anonymous.Check(r) != nil:
+		why := "without certificates, data is served only to localhost, and not through a proxy: use ssh -L or kubectl port-forward, " +
+			"or start the node with --http-data open, which gives all data to anyone who can reach this address"
+		if g.Anonymous.Remote {
+			why = fmt.Sprintf("the node does not know the host %.64q: use its IP address, or start it with --console-host NAME", r.Host)
+		}
+		err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone, why)
+	}
+	if err != nil {
+		g.Authorizer.audit.refused(p.who, method, err)
+		return nil, "", err
+	}
+	if !p.who.TokenExpiry.IsZero() {
+		ctx = context.WithValue(ctx, verifiedTokenKey{}, p)
+	}
+	return ctx, p.who.Principal, nil
+}
+
+// verifiedTokenKey carries the *authorization of a caller whose token Admit has verified. A second check of the signature would cost
+// more than a read.
+type verifiedTokenKey struct{}
+
+// identifyCaller is identify for a call. It reuses what Admit has found, unless the token has expired or the document has changed.
+func (a *Authorizer) identifyCaller(ctx context.Context, p *authorization, doc *Document) error {
+	token := caller.Token(ctx)
+	if token != "" && doc != nil {
+		if v, ok := ctx.Value(verifiedTokenKey{}).(*authorization); ok && v.set == doc.Set && a.cfg.Clock.Wall().Before(v.who.TokenExpiry) {
+			p.who = v.who
+			return nil
+		}
+	}
+	return a.identify(p, token, doc)
+}
+
+// Denied implements httpapi.Gate.
+func (g DataGate) Denied(ctx context.Context, method string, err error) {
+	g.Authorizer.audit.refused(caller.Of(ctx), method, err)
+}
