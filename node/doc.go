@@ -1,38 +1,49 @@
 // Package node builds a running Shardd node from a Config. It opens the engine and the ports, creates the parts of the node,
 // gives each part its dependencies, and starts and stops the parts in order. The work itself is done by the packages below.
 //
-// These packages serve clients:
+// Config, and the types of its fields, are what package embed takes from users. The rest of this package's API is not promised.
 //
-//	serve     reads and writes, as unary RPCs and as batched streams
-//	txn       batches that span shards, with two-phase commit
-//	views     consistent read snapshots across shards
-//	watch     watches, and feeds from the archive
-//	backups   backups and their schedules
-//	restore   restores from backups
-//	console   the web console
+// The parts are in four groups below node/internal. None of them imports package node.
 //
-// The packages in node/internal run the cluster. None of them imports package node.
+// The group port receives requests. It may import the other three groups and package keyspace.
+//
+//	authz       authorization, quotas and the audit log
+//	fence       keeps clients away from the rows of keyspaces
+//	etcdapi     the port that serves etcd's API
+//	httpapi     the HTTP API for data, which calls the handlers of gRPC
+//	console     the web console
+//	admin       the handlers of AdminService
+//	diagnose    the measurements for `shardctl doctor` and `shardctl locks`
+//	profiles    the pages below /debug/pprof/
+//
+// The group cluster runs the cluster. It may import the group call, and the packages below backup.
 //
 //	cluster     finds and calls other nodes and leaders
 //	membership  init, join, rollback detection, store liveness and upgrades
 //	shardops    splits, merges, replica changes and verification of one shard
 //	report      sends this node's status to the meta leader
 //	control     the meta leader's work: collecting reports, the shard index and the placement driver
-//	eventlog    the list of events that the console shows
 //	recovery    recovery of shards that have lost their quorum
-//	admin       the handlers of AdminService
-//	diagnose    the measurements for `shardctl doctor` and `shardctl locks`
+//	fitness     decides whether this node is too slow to lead
 //	health      health checks and readiness
-//	keyspace    keyspaces: etcd's revisions, watches and leases on ordinary rows; its doc.go maps the packages below it
-//	etcdapi     the port that serves etcd's API
-//	httpapi     the HTTP API for data, which calls the handlers of gRPC
-//	inproc      the calls from HTTP to the handlers of gRPC, for the etcd port, the HTTP API and the console
-//	authz       authorization, quotas and the audit log
-//	fence       keeps clients away from the rows of keyspaces
+//
+// The group kv serves rows. It imports no other group.
+//
+//	serve       reads and writes, as unary RPCs and as batched streams
+//	txn         batches that span shards, with two-phase commit
+//	views       consistent read snapshots across shards
+//	watch       watches, and feeds from the archive
+//
+// The group call has what every RPC needs. It imports no other group.
+//
 //	caller      the identity of the caller of an RPC
-//	decoding    the limits on the memory of decoded requests
-//	profiles    the pages below /debug/pprof/
 //	rpcpolicy   the table of who may call each RPC and whether it may be retried
+//	decoding    the limits on the memory of decoded requests
+//	inproc      the calls from HTTP to the handlers of gRPC, for the etcd port, the HTTP API and the console
+//	eventlog    the list of events that the console shows
+//
+// All groups may use audit, which writes the audit log, traffic, which counts requests for the console's charts, and otlp, which
+// exports traces. Keyspaces and backups have top-level folders of their own.
 //
 // # The order of the parts
 //

@@ -15,74 +15,70 @@ import (
 
 const module = "github.com/shardd/shardd"
 
-// layers gives the layer of each package. A package may import lower layers. Within its own layer it may import its parent
-// and its sub-packages, and the packages below X/internal may import each other. A name that ends in /... stands for all
-// packages below it. CONTRIBUTING.md has the picture.
+// layers gives the layer of each package. A package may import lower layers. Within its own layer it may import its parent,
+// its sub-packages, and the packages of the same row. A name that ends in /... stands for all packages below it that have no
+// row of their own. CONTRIBUTING.md has the picture.
 var layers = map[string]int{
 	"api/...":      0,
-	"internal/...": 0, // these may import each other and api
+	"internal/...": 0, // these may import each other
+	"backup":       0,
 
-	"engine/...":             1,
-	"shard/internal/overlap": 1,
-	"shard/internal/sched":   1,
-	"transport":              1,
-	"internal/test/simnet":   1,
+	"engine/...":         1,
+	"transport":          1,
+	"placement/plan":     1,
+	"placement/recovery": 1,
 
-	"shard/internal/raftseed": 0, // tests only
+	"shard/admission":      2,
+	"shard/apply":          2,
+	"shard/changelog":      2,
+	"shard/liveness":       2,
+	"shard/internal/...":   2,
+	"snapshotter":          2,
+	"placement/rules":      2,
+	"internal/test/simnet": 2,
 
-	"shard/admission":          2,
-	"shard/apply":              2,
-	"shard/changelog":          2,
-	"shard/liveness":           2,
-	"shard/internal/loadstats": 2,
+	"shard":                  3,
+	"shard/shardtest":        3, // tests only
+	"placement":              3,
+	"placement/jobs":         3,
+	"placement/internal/sim": 3,
+	"router/...":             3,
 
-	"shard/internal/isolation": 2,
-	"snapshotter":              2,
-
-	"shard":                      3,
-	"shard/internal/atomicmodel": 3, // tests only
-	"shard/internal/leasemodel":  3, // tests only
-	"shard/shardtest":            3, // tests only
-	"placement":                  3,
-	"placement/internal/sim":     3,
-	"placement/rules":            2,
-	"placement/plan":             1,
-	"placement/jobs":             3,
-	"placement/recovery":         1,
-	"router":                     3,
-
-	"backup/backups":             4,
-	"node/internal/port/console": 4,
-	"node/internal/kv/serve":     4,
-	"node/internal/kv/txn":       4,
-	"backup/restore":             4,
-	"node/internal/kv/views":     4,
-	"node/internal/kv/watch":     4,
-	"client":                     4,
-	"client/admin":               4,
+	"keyspace/...":   4,
+	"backup/backups": 4,
+	"backup/restore": 4,
+	"client":         4,
+	"client/admin":   4,
 
 	"node":              5,
 	"node/internal/...": 5,
 	"client/lock":       5,
+	"bench":             5,
+	"bench/ycsb":        5,
+	"e2e/history":       5,
 
-	"bench":      5,
-	"bench/ycsb": 5,
-
-	"cmd/shardd":       6,
-	"cmd/shardctl/...": 6,
-
-	"e2e/history":  5,
-	"e2e/workload": 6,
-	"e2e/...":      7,
-
-	"bench/figures": 7, // tests only
-	"bench/publish": 8,
-
-	"embed":         6,
-	"embed/example": 6,
-
+	"cmd/shardd":          6,
+	"cmd/shardctl/...":    6,
+	"embed/...":           6,
 	"client/clienttest":   6, // runs nodes
 	"client/examples/...": 6,
+	"node/testkeyspace":   6,
+	"e2e/workload":        6,
+
+	"e2e/...":       7,
+	"bench/figures": 7, // tests only
+	"bench/publish": 8,
+}
+
+// groups are the large parts of a node, each with the other groups that it may import.
+var groups = map[string][]string{
+	"node/internal/port":    {"node/internal/cluster", "node/internal/kv", "node/internal/call", "keyspace"},
+	"node/internal/cluster": {"node/internal/call", "backup/backups", "backup/restore"},
+	"node/internal/kv":      nil,
+	"node/internal/call":    nil,
+	"keyspace":              nil,
+	"backup/backups":        nil,
+	"backup/restore":        nil,
 }
 
 // only names imports from outside that belong to few packages; each covers the packages below it, unless it ends in $.
@@ -95,17 +91,18 @@ var only = []struct {
 	{"go.etcd.io/etcd/raft/v3$", []string{"engine/...", "shard", "shard/internal/overlap", "shard/internal/raftseed"},
 		"shard drives raft; engine may use its storage interface and errors"},
 	{"go.etcd.io/etcd/raft/v3/raftpb",
-		[]string{"engine/...", "shard", "shard/apply", "shard/internal/overlap", "transport", "internal/test/simnet", "snapshotter", "internal/raftwire"},
+		[]string{"engine/...", "shard", "shard/apply", "shard/internal/overlap", "transport", "internal/test/simnet", "snapshotter",
+			"internal/raftwire"},
 		"raft messages are for the layers that carry, store and step them"},
 	{"go.etcd.io/etcd/raft/v3/confchange", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/quorum", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
 	{"google.golang.org/grpc", []string{"api/...", "transport", "snapshotter", "node/...", "client", "client/admin", "client/clienttest",
-		"embed", "internal/etcd/...", "internal/longjob", "internal/members", "internal/rpc", "internal/scanqueue", "node/internal/otlp",
-		"e2e/history", "e2e/workload"},
+		"embed", "backup/backups", "backup/restore", "keyspace/...", "internal/etcd/...", "internal/longjob", "internal/members",
+		"internal/rpc", "internal/scanqueue", "internal/test/etcdtest", "e2e/history", "e2e/workload"},
 		"everything else goes through these"},
 	{module + "/internal/etcd/protocol",
-		[]string{"internal/etcd/...", "keyspace/...", "node/internal/port/etcdapi", "node/testkeyspace", "e2e/..."},
+		[]string{"internal/etcd/...", "internal/test/etcdtest", "keyspace/...", "node/internal/port/etcdapi", "node/testkeyspace", "e2e/..."},
 		"only keyspaces, import and export know etcd"},
 	{"github.com/getkin/kin-openapi", nil, "only tests validate against the OpenAPI description"},
 	{"go.etcd.io/bbolt", []string{"internal/etcd", "client/examples/copy"}, "only import and export know etcd, and one example needs another store"},
@@ -123,9 +120,9 @@ var never = []struct {
 	{"placement", []string{"engine", "shard"}, "placement works on an injected KV and on reports"},
 	{"keyspace", []string{"engine", "shard", "placement"}, "keyspaces are a layer on ordinary rows"},
 	{"router", []string{"engine", "shard", "placement", "transport"}, "the router also runs in clients"},
-	{"client$", []string{"engine", "shard", "placement", "transport", "node/internal/otlp"}, "a client is not a server"},
-	{"client/admin", []string{"engine", "shard", "placement", "transport", "node/internal/otlp"}, "a client is not a server"},
-	{"client/examples", []string{"engine", "shard", "placement", "transport", "node/internal/otlp"}, "a client is not a server"},
+	{"client$", []string{"engine", "shard", "placement", "transport", "node"}, "a client is not a server"},
+	{"client/admin", []string{"engine", "shard", "placement", "transport", "node"}, "a client is not a server"},
+	{"client/examples", []string{"engine", "shard", "placement", "transport", "node"}, "a client is not a server"},
 	// Rule S1: nothing below raft may see a clock, chance, the environment, or decide by logging.
 	{"shard/apply", []string{"math/rand", "log", "time", "os"},
 		"apply is a pure function of state and entry"},
@@ -199,9 +196,12 @@ func breaches(pkgs []goPackage) []string {
 				if isPart && to == owner {
 					breach("%s imports %s, which it is a part of: pass the part what it uses", from, to)
 				}
-				sideways := f == layer && (layer == 0 || related(from, to) || isPart && under(owner, to))
+				sideways := f == layer && (layer == 0 || related(from, to) || rowOf(from) == rowOf(to) || isPart && under(owner, to))
 				if known && f >= layer && !sideways {
 					breach("%s (layer %d) imports %s (layer %d): only lower layers may be imported", from, layer, to, f)
+				}
+				if g, h := groupOf(from), groupOf(to); g != "" && h != "" && g != h && !slices.Contains(groups[g], h) {
+					breach("%s imports %s: the group %s may not use the group %s", from, to, g, h)
 				}
 			}
 			for _, rule := range only {
@@ -256,15 +256,31 @@ func reaches(p goPackage, to string) string {
 }
 
 func layerOf(pkg string) (int, bool) {
-	if f, ok := layers[pkg]; ok {
-		return f, true
+	layer, ok := layers[rowOf(pkg)]
+	return layer, ok
+}
+
+// rowOf returns the most specific name in layers that stands for pkg, or "".
+func rowOf(pkg string) string {
+	if _, ok := layers[pkg]; ok {
+		return pkg
 	}
-	for pattern, f := range layers {
-		if matches(pattern, pkg) {
-			return f, true
+	row := ""
+	for pattern := range layers {
+		if matches(pattern, pkg) && len(pattern) > len(row) {
+			row = pattern
 		}
 	}
-	return 0, false
+	return row
+}
+
+func groupOf(pkg string) string {
+	for g := range groups {
+		if under(g, pkg) {
+			return g
+		}
+	}
+	return ""
 }
 
 // matches reports whether pkg is what pattern names, where x/... names x and all below it.
@@ -325,6 +341,12 @@ func TestBreachesAreFound(t *testing.T) {
 			Imports: []string{m + "engine/internal/layout"}}}, ""},
 		{"part imports its owner", []goPackage{{ImportPath: m + "node/internal/port/admin", Imports: []string{m + "node"}}},
 			"which it is a part of"},
+		{"a port uses the cluster", []goPackage{{ImportPath: m + "node/internal/port/admin",
+			Imports: []string{m + "node/internal/cluster/health"}}}, ""},
+		{"the cluster uses a port", []goPackage{{ImportPath: m + "node/internal/cluster/health",
+			Imports: []string{m + "node/internal/port/admin"}}}, "may not use the group node/internal/port"},
+		{"kv uses keyspaces", []goPackage{{ImportPath: m + "node/internal/kv/serve", Imports: []string{m + "keyspace/rows"}}},
+			"may not use the group keyspace"},
 		{"same layer", []goPackage{{ImportPath: m + "engine", Imports: []string{m + "transport"}}}, "only lower layers"},
 		{"higher layer", []goPackage{{ImportPath: m + "engine", Imports: []string{m + "shard"}}}, "only lower layers"},
 		{"sub-package in a higher layer", []goPackage{{ImportPath: m + "shard/apply", Imports: []string{m + "shard"}}},

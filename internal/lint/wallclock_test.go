@@ -97,7 +97,7 @@ func readsWallClock(t *testing.T, name string, src []byte) (reads bool) {
 }
 
 func TestOnlyKnownFilesReadTheWallClock(t *testing.T) {
-	inNodes := []string{"embed", "engine", "internal", "node", "placement", "shard", "snapshotter", "transport"}
+	inNodes := []string{"backup", "embed", "engine", "internal", "keyspace", "node", "placement", "shard", "snapshotter", "transport"}
 	unseen := maps.Clone(wallClockReaders)
 	for _, name := range files(t) {
 		if !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") || strings.Contains(name, "/testdata/") ||

@@ -16,7 +16,7 @@ import (
 const (
 	patience     = 2 * time.Minute
 	wide, narrow = 1440, 390
-	screenshots  = "../../build/console/"
+	screenshots  = "../../../../../build/console/"
 )
 
 // markup is a key or label that would make an element if it were taken for HTML.

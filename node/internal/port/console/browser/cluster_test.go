@@ -27,7 +27,7 @@ func newCluster(t *testing.T) *cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if out, err := exec.Command("go", "build", "-C", "../..", "-o", bin+"/", "./cmd/shardd", "./cmd/shardctl").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-C", "../../../../..", "-o", bin+"/", "./cmd/shardd", "./cmd/shardctl").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	return &cluster{t: t, dir: t.TempDir(), bin: bin}
