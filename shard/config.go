@@ -43,7 +43,7 @@ type WriteRequest struct {
 	Deadline time.Duration // on Clock.Boot; 0 means Config.RequestTimeout from now
 	Waiter   Waiter
 	Trace    *Trace // nil: not traced
-	Low      bool   // the write yields to foreground writes (priority.go)
+	Low      bool   // the write yields to foreground writes (write_priority.go)
 
 	state writeState
 }
@@ -58,7 +58,7 @@ type ReadRequest struct {
 	Waiter   Waiter
 
 	// Follower lets this store serve the read even if it does not lead the shard. The read stays linearizable. MaxAge,
-	// if above 0, also allows a state that is at most that old. See follower_reads.go.
+	// if above 0, also allows a state that is at most that old. See read_follower.go.
 	Follower bool
 	MaxAge   time.Duration
 	// IndexOnly asks a leader for the read index alone, for a read at another store. The index is the Arg of the OK
@@ -85,10 +85,10 @@ type Config struct {
 
 	// Liveness is this store's end of store liveness. Without it there are no leases, and nothing quiesces.
 	Liveness *liveness.Monitor
-	// NoSleep keeps replicas awake that could quiesce. Their leaders send heartbeats less often instead (steady.go).
+	// NoSleep keeps replicas awake that could quiesce. Their leaders send heartbeats less often instead (pass_steady.go).
 	NoSleep bool
-	// NoAdmission lets writes in however far compactions are behind, here or on the stores of followers (admit.go). It also turns
-	// off load shedding (overload.go) and priorities (priority.go).
+	// NoAdmission lets writes in however far compactions are behind, here or on the stores of followers (write_admit.go). It also turns
+	// off load shedding (write_overload.go) and priorities (write_priority.go).
 	NoAdmission bool
 	// Governor paces background work. By default, the store has one of its own that knows only of the store's writes.
 	Governor *governor.Governor
@@ -134,8 +134,8 @@ type Config struct {
 	InlineBytes int64
 
 	// BusyBytes is the amount of entries, 64 KiB, that a worker must commit within one tick to count as busy during the next. The
-	// followers of a busy worker apply several entries together (deferred.go), and its leaders wait longer before they tell
-	// followers of a commit (steady.go). With a negative value no worker is ever busy.
+	// followers of a busy worker apply several entries together (write_deferred.go), and its leaders wait longer before they tell
+	// followers of a commit (pass_steady.go). With a negative value no worker is ever busy.
 	BusyBytes int64
 
 	// CommitNotice is for how long a leader may delay telling followers of a commit if it has nothing else to tell

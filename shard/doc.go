@@ -7,44 +7,55 @@
 //
 // # Files
 //
-// The last column names the part of [Store] that holds the subject's state, if there is one.
+// The prefix of a file's name says to which part it belongs. The last column names the field of [Store] that holds the subject's
+// state, if there is one.
 //
-//	store.go, config.go, metrics.go   the store, its settings, errors and metrics
-//	replica.go, replica_table.go      the state of a replica; lookup by shard and key       replicas
-//	worker.go, overlap.go             a worker's pass; work that continues during a sync
-//	inbox.go, outbox.go               incoming and outgoing Raft messages
-//	flow.go                           flow control of appends, for each peer
-//	propose.go, apply.go, trace.go    the path of a write
-//	deferred.go                       busy followers apply several entries together
-//	admit.go                          backpressure while compactions are behind             admissions
-//	overload.go, priority.go          load shedding; background work that yields            admissions
-//	reads.go, follower_reads.go       when a read may run                                   asks
-//	rows.go, seek.go                  reading rows, at the present or at a version
-//	locks.go, intents.go              the store's side of package isolation                 locks
-//	versions.go, ceiling.go           versions to read at, and how they outlast a leader    ceiling
-//	hold.go, reservation.go           write pauses for consistent read snapshots            holds
-//	feeds.go                          rows and changes for watches                          feeds
-//	expiry.go                         removal of expired rows                               sweeper
-//	requests.go                       removal of old request records                        rotator
-//	lease.go, election.go             leader leases, elections
-//	slow_elections.go                 longer timeouts while a quorum needs a slow disk
-//	quiesce.go, steady.go             which replicas get ticks; writes without them
-//	pacing.go                         how many elections run at once, and which go first
-//	liveness.go                       heartbeats between stores                             peerStores
-//	transfer.go, membership.go        leadership transfers, configuration changes
-//	lifecycle.go, uninitialised.go    creation and replacement of replicas                  lifecycle
-//	remove.go, recover.go             removal of replicas; recovery from a lost quorum      lifecycle
-//	orphans.go                        replicas that may no longer be members                suspects
-//	boundary.go, split.go             commands that change more than one shard; splits
-//	merge.go                          merges                                                merges
-//	ingest.go                         bulk loading of staged tables                         ingestions
-//	restoring.go                      keeps readers away from unfinished restores
-//	snapshot.go                       sending and installing Raft snapshots                 installs
-//	compact.go, catchup.go            Raft log truncation; followers that lag
-//	fault.go, verify.go               stopping damaged replicas; comparing checksums        faults
-//	space.go                          full disks, here and on other stores                  space
-//	status.go, load.go                status, size and load of replicas                     changes
-//	standing.go                       what leaders tell about followers and refused puts
+//	store, config, metrics                the store, its settings, errors and metrics
+//	replica, replica_states               the state of a replica, and its invariants
+//	replica_table                         lookup by shard and key                               replicas
+//
+//	pass_worker, pass_overlap             a worker's pass; work that continues during a sync
+//	pass_inbox, pass_outbox               incoming and outgoing Raft messages
+//	pass_flow                             flow control of appends, for each peer
+//	pass_quiesce, pass_steady             which replicas get ticks; writes without them
+//
+//	write_propose, write_apply            the path of a write, which write_trace samples
+//	write_deferred                        busy followers apply several entries together
+//	write_admit                           backpressure while compactions are behind             admissions
+//	write_overload, write_priority        load shedding; background work that yields            admissions
+//	write_locks, write_intents            the store's side of package isolation                 locks
+//
+//	read_index, read_follower             when a read may run                                   asks
+//	read_rows, read_seek                  reading rows, at the present or at a version
+//	read_versions, read_ceiling           versions to read at, and how they outlast a leader    ceiling
+//	read_hold, read_reservation           write pauses for consistent read snapshots            holds
+//	read_feeds                            rows and changes for watches                          feeds
+//
+//	lead_lease, lead_election             leader leases, elections
+//	lead_slow_elections                   longer timeouts while a quorum needs a slow disk
+//	lead_pacing                           how many elections run at once, and which go first
+//	lead_liveness                         heartbeats between stores                             peerStores
+//	lead_transfer, lead_rank              leadership transfers, and which store should lead
+//
+//	life_cycle, life_uninitialised        creation and replacement of replicas                  lifecycle
+//	life_membership                       configuration changes
+//	life_snapshot                         sending and installing Raft snapshots                 installs
+//	life_remove, life_recover             removal of replicas; recovery from a lost quorum      lifecycle
+//	life_orphans                          replicas that may no longer be members                suspects
+//	life_fault, life_verify               stopping damaged replicas; comparing checksums        faults
+//
+//	range_boundary                        commands that change more than one state machine
+//	range_split, range_merge              splits and merges                                     merges
+//	range_ingest                          bulk loading of staged tables                         ingestions
+//	range_restoring                       keeps readers away from unfinished restores
+//
+//	upkeep_compact, upkeep_catchup        Raft log truncation; followers that lag
+//	upkeep_expiry                         removal of expired rows                               sweeper
+//	upkeep_requests                       removal of old request records                        rotator
+//	upkeep_space                          full disks, here and on other stores                  space
+//
+//	report_status, report_load            status, size and load of replicas                     changes
+//	report_standing                       what leaders tell about followers and refused puts
 //
 // # Threads
 //
@@ -60,9 +71,9 @@
 //	                                    finishSynced <-- worker.mu.synced
 //	                                       held messages -> Sender
 //
-// The life-cycle goroutine commits creations, removals and recoveries of replicas (lifecycle.go). It also commits boundary
-// commands, such as splits (boundary.go); apply stops at such an entry until the command is committed. Another goroutine installs
-// Raft snapshots, which takes longer (snapshot.go). Both touch a replica only while its worker has parked it, and both replace
+// The life-cycle goroutine commits creations, removals and recoveries of replicas (life_cycle.go). It also commits boundary
+// commands, such as splits (range_boundary.go); apply stops at such an entry until the command is committed. Another goroutine installs
+// Raft snapshots, which takes longer (life_snapshot.go). Both touch a replica only while its worker has parked it, and both replace
 // the replica object instead of modifying it. Admission control, the sweeper and the rotator have their own goroutines, which
 // submit writes.
 //
@@ -78,7 +89,7 @@
 //	                   |   \....... synced -> send acknowledgements; step those that have waited
 //	                   + exclusive: in flight until the group's syncs are done; its inbox buffers (R1)
 //
-// While a group syncs, or its worker gathers the next batch, only replication is stepped into it (overlap.go). A Ready that
+// While a group syncs, or its worker gathers the next batch, only replication is stepped into it (pass_overlap.go). A Ready that
 // commits a conf change stays in flight until the change is applied (R2). If the apply queue is full, or the committed entries
 // are not yet durable here, the Ready is advanced without them, and Raft offers them again (R7).
 //
@@ -103,7 +114,7 @@
 //
 // # States
 //
-// states.go names the states of a replica and their invariants. Tests that are built with -tags invariants check them at every step.
+// replica_states.go names the states of a replica and their invariants. Tests that are built with -tags invariants check them at every step.
 //
 // # Locks
 //

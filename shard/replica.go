@@ -22,7 +22,7 @@ import (
 	"github.com/shardd/shardd/shard/internal/overlap"
 )
 
-// replica is one member of one Raft group on this store. states.go describes its states. When its state on disk is replaced, for
+// replica is one member of one Raft group on this store. replica_states.go describes its states. When its state on disk is replaced, for
 // example by a Raft snapshot, a new object replaces this one. A store has tens of thousands of replicas, and most are quiesced. To
 // keep them small, rarely used state is behind pointers, and flags are adjacent (TestAReplicaThatSleepsTakesLittleMemory).
 //
@@ -36,7 +36,7 @@ import (
 //
 // INVARIANT(applied): applied never exceeds the index of the last committed batch of the state machine.
 //
-// states.go checks these.
+// replica_states.go checks these.
 type replica struct {
 	store *Store
 	shard base.ShardID
@@ -103,7 +103,7 @@ type replicaWorker struct {
 	predecessor *replica // the replaced object, whose lease grant this one inherits; nil if none
 	life        lifeState
 
-	// Ticks and quiescence (quiesce.go, steady.go).
+	// Ticks and quiescence (pass_quiesce.go, pass_steady.go).
 	activity activity
 	listed   bool   // in worker.awake
 	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
@@ -115,7 +115,7 @@ type replicaWorker struct {
 	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady
 	visited  uint64 // number of the pass that last picked the replica up
 
-	// The Ready in flight, and outgoing messages (worker.go, outbox.go).
+	// The Ready in flight, and outgoing messages (pass_worker.go, pass_outbox.go).
 	ready        inflightReady
 	confs        int              // conf changes in ready that apply has not decided
 	run          *applyRun        // entries that the worker applies itself at the end of this pass
@@ -128,13 +128,13 @@ type replicaWorker struct {
 	withheld     bool // committed entries wait until apply has capacity, until they are durable here, or for a view
 	stepping     bool // Raft is being stepped, so any entries that it reads from the log are for followers
 
-	// Leadership (lease.go, transfer.go).
+	// Leadership (lead_lease.go, lead_transfer.go).
 	leads    bool    // according to Raft; requests see replica.lead
 	leading  leading // state of the current leadership
 	transfer *transfer
 	asked    []transferRequest // taken from the inbox, not started
 
-	// Wake-ups and elections (election.go).
+	// Wake-ups and elections (lead_election.go).
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
 	released    releasedBy      // the last leader that gave up its lease
 	election    pendingElection // the election that it is queued for
@@ -148,7 +148,7 @@ type replicaWorker struct {
 	inElections bool // in worker.queue.elections
 	nonvoter    bool // according to the applied configuration (V13)
 
-	// Requests (propose.go, reads.go).
+	// Requests (write_propose.go, read_index.go).
 	blocked  bool             // writes wait for uncommitted entries to commit
 	freezing bool             // writes wait for the outcome of a proposed Freeze
 	orphans  uint16           // sweeps that pending writes have waited since the leadership was lost
@@ -160,15 +160,15 @@ type replicaWorker struct {
 	calls    []func(*replica) // taken from the inbox, not run
 	trackedEntries
 
-	// Membership and merges (membership.go, merge.go).
+	// Membership and merges (life_membership.go, range_merge.go).
 	peers     []peer            // the stores of replicas, from the descriptor and from messages
 	conf      *raftpb.ConfState // Raft's configuration; replaced, never modified
 	confEntry uint64            // highest log index that may hold a conf change
 	history   confHistory
 	change    *changeRequest // waits for its checks to pass
 
-	// Lagging followers and Raft log truncation (catchup.go, snapshot.go, compact.go).
-	flows *flow // list of a leader's streams of entries (flow.go)
+	// Lagging followers and Raft log truncation (upkeep_catchup.go, life_snapshot.go, upkeep_compact.go).
+	flows *flow // list of a leader's streams of entries (pass_flow.go)
 	followerSnapshots
 	compaction compaction
 	logSeen    uint64 // bytes of this Raft log that worker.total counts

@@ -114,15 +114,15 @@ func removedRules() []removedRule {
 			code: "V3",
 			what: "A leader answers reads from its lease although no quorum supports it.",
 			edits: []edit{
-				{"shard/lease.go", "if need > 0 {", "if false && need > 0 {"},
+				{"shard/lead_lease.go", "if need > 0 {", "if false && need > 0 {"},
 			},
 		},
 		{
 			code: "V11",
 			what: "A leader goes without ticks although its followers lack entries, so a lost append is never sent again.",
 			edits: []edit{
-				{"shard/steady.go", "if r.commit.Load() < awaited ||", "if false && r.commit.Load() < awaited || false &&"},
-				{"shard/quiesce.go", "return st.Commit == last &&", "return true || st.Commit == last &&"},
+				{"shard/pass_steady.go", "if r.commit.Load() < awaited ||", "if false && r.commit.Load() < awaited || false &&"},
+				{"shard/pass_quiesce.go", "return st.Commit == last &&", "return true || st.Commit == last &&"},
 			},
 		},
 		{
@@ -172,8 +172,8 @@ func removedRules() []removedRule {
 			code: "T19", inSkews: true,
 			what: "A new leader ignores the ceilings of its voters, so it can write below a version that its predecessor has served.",
 			edits: []edit{
-				{"shard/lease.go", "r.isolation.RaiseFloor(max(m.msg.Index, w.store.recordedCeiling()))", ""},
-				{"shard/lease.go", "r.isolation.RaiseFloor(w.store.recordedCeiling())", ""},
+				{"shard/lead_lease.go", "r.isolation.RaiseFloor(max(m.msg.Index, w.store.recordedCeiling()))", ""},
+				{"shard/lead_lease.go", "r.isolation.RaiseFloor(w.store.recordedCeiling())", ""},
 			},
 		},
 		{
@@ -195,10 +195,10 @@ func removedRules() []removedRule {
 			what: "A replica hides a row that is due by its own clock, before any log entry has removed the row.",
 			edits: []edit{
 				{
-					"shard/rows.go", "if f.due.steps != nil {",
+					"shard/read_rows.go", "if f.due.steps != nil {",
 					"if f.due.steps != nil && op.Code == wire.OpGet {\nf.out = f.out[:f.start]\nf.endRow(op, engine.ValueHeader{}, s.clock)",
 				},
-				{"shard/rows.go", "return f.due.answer(), false", ""},
+				{"shard/read_rows.go", "return f.due.answer(), false", ""},
 			},
 		},
 		{
@@ -511,7 +511,7 @@ func removedRules() []removedRule {
 			code: "L6",
 			what: "A leader cuts its log to the budget as soon as a snapshot is installed, although the follower lacks it.",
 			edits: []edit{
-				{"shard/catchup.go", "if !s.unpinned {", "if false {"},
+				{"shard/upkeep_catchup.go", "if !s.unpinned {", "if false {"},
 			},
 		},
 	}

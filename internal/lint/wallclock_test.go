@@ -58,10 +58,10 @@ var wallClockReaders = map[string]string{
 	"node/internal/kv/watch/origin.go":                  viaAges,
 	"placement/jobs/start.go":                           forPeople,
 	"placement/jobs/task.go":                            forPeople,
-	"shard/ceiling.go":                                  forVersions,
-	"shard/expiry.go":                                   forDeadline,
+	"shard/read_ceiling.go":                             forVersions,
+	"shard/upkeep_expiry.go":                            forDeadline,
 	"shard/internal/isolation/floor.go":                 forVersions,
-	"shard/versions.go":                                 forVersions,
+	"shard/read_versions.go":                            forVersions,
 }
 
 // readsWallClock reports whether a file uses Clock.Wall, takes the calendar time from time.Now, or gives time.Since or time.Until a

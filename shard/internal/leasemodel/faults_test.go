@@ -398,7 +398,7 @@ func (w *world) changeSomehow(r *replica) {
 	case len(c.Learners) > 0 && n == 8:
 		cc = raftpb.ConfChangeV2{Changes: []raftpb.ConfChangeSingle{single(remove, pick(w, c.Learners))}}
 	case len(c.Voters) > 1 && n == 9:
-		// One goes: never at once, as in shard/membership.go. It might destroy itself before those whose vote counts still need
+		// One goes: never at once, as in shard/life_membership.go. It might destroy itself before those whose vote counts still need
 		// its own have durably applied the change.
 		cc.Changes = append(cc.Changes, single(learn, victim))
 	default:

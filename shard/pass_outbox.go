@@ -148,7 +148,7 @@ func superseded(m *raftpb.Message, later []raftpb.Message) bool {
 // leader, although the next append will say the same. So such a notice is held for Config.CommitNotice, and dropped if
 // an append or heartbeat with the same or a higher commit index leaves for that follower in the meantime. A steady
 // leader on a busy worker holds its notices without a time limit, since a heartbeat follows its last write after the settle
-// time (steady.go). To raft a held notice looks like a message that took long to arrive.
+// time (pass_steady.go). To raft a held notice looks like a message that took long to arrive.
 //
 // Some notices are not held, since others wait for them: those of splits, merges, changes of members and the first
 // entry of a term, and all notices of a group that is held for a view, or once another store has asked for its read index.

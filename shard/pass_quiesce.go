@@ -11,11 +11,11 @@ import (
 // Ticks and quiescence (rules V9 and V11). A replica is in one of three states:
 //
 //	awake     It gets every tick. As a leader, it sends regular heartbeats.
-//	steady    It replicates writes without ticks or heartbeats. Its worker looks at it from time to time (steady.go).
+//	steady    It replicates writes without ticks or heartbeats. Its worker looks at it from time to time (pass_steady.go).
 //	quiesced  It costs no tick, no message and no processor time.
 //
 // Any visit makes a quiesced replica steady. A replica wakes if it no longer meets the conditions for being steady, or for
-// an event that concerns all groups of a store (liveness.go).
+// an event that concerns all groups of a store (lead_liveness.go).
 //
 // A steady replica quiesces when it has been idle for a while and has nothing left to do. For a leader, every follower on
 // a store that supports this one must have the whole log and know that all of it is committed. A follower that is down

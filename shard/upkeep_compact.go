@@ -16,7 +16,7 @@ import (
 
 // Log compaction. Every replica decides by itself, on its ticks or looks, when to truncate its log (L4). A log over its budget
 // is cut down to half of it or less, so that one truncation pays for many entries. A truncation never goes above what is
-// applied, nor above what a snapshot has pinned (catchup.go) or what a follower can get more cheaply from the log than by a
+// applied, nor above what a snapshot has pinned (upkeep_catchup.go) or what a follower can get more cheaply from the log than by a
 // snapshot. The deletes of a pass go into one batch without a sync; the engine's log orders them behind the applied
 // state that allows them. After a crash before they are durable, the log is longer.
 //

@@ -19,7 +19,7 @@ import (
 // sync a second thus covers all shards. A leader serves T if its lease holds with a quorum of voters whose ceilings are at
 // least T. Each vote carries the voter's ceiling, and a new leader's floor starts at the highest of these and its own.
 //
-// Why this is safe: while the lease holds, no member of that quorum has voted in a later term (lease.go). Any later leader
+// Why this is safe: while the lease holds, no member of that quorum has voted in a later term (lead_lease.go). Any later leader
 // needs the vote of one of them, which is given after the ceiling was synced, and so carries at least T. The votes of a
 // transfer are no exception, since the leader gives its lease up before it orders one. Quorums intersect only while the
 // voters stay the same, so a leader logs its floor before it changes them. Clocks decide only how often a read needs the log.

@@ -25,7 +25,7 @@ import (
 // Write's checks again. Nothing that waits is in a log, so a crash loses only the request, and every refusal is definite.
 //
 // A foreground write does not wait for a slow or drained follower that the quorum can spare. Flow control then keeps the appends
-// to that follower within its rate (flow.go).
+// to that follower within its rate (pass_flow.go).
 
 const (
 	// sampleEvery is the time between two samples of a store that is behind.

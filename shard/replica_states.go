@@ -41,7 +41,7 @@ func (rw *replicaWorker) parked() bool   { return rw.life&lifeParked != 0 }
 func (rw *replicaWorker) disposed() bool { return rw.life&lifeDisposed != 0 }
 func (rw *replicaWorker) retired() bool  { return rw.life&lifeRetired != 0 }
 
-// activity says how much attention a replica gets from its worker (quiesce.go, steady.go). It means nothing once the replica is disposed.
+// activity says how much attention a replica gets from its worker (pass_quiesce.go, pass_steady.go). It means nothing once the replica is disposed.
 //
 //	new --> awake <--> steady <--> quiesced --> awake
 //	new --> starting --> quiesced

@@ -198,7 +198,7 @@ func (s *Store) SyncHealthy() (ok bool, detail string) {
 //
 // Any other read or write changes only the size and the load, and only a little. It puts the replica into a queue, of which each
 // call examines a fixed number. So thousands of rarely used shards cost a report no more than a few hundred do. A replica stays in
-// the queue until its load has faded. If it has data, it comes back when its size has to be measured again (load.go).
+// the queue until its load has faded. If it has data, it comes back when its size has to be measured again (report_load.go).
 
 const (
 	// queuedPerCall is how many replicas each call of Changed takes from the queue. With a report a second, the sizes and loads of

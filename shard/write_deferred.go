@@ -12,7 +12,7 @@ import (
 // Deferred apply. Each time that a replica applies entries, it also writes its applied state and the records of the client
 // sessions. With one or two writes in an entry, that costs as much as the rows do. A leader has to apply at once, because its
 // clients wait. Usually nobody waits for a follower. So on a busy worker, a follower leaves committed Puts and Deletes in its
-// apply queue until it has deferBytes of them, or for a little less than the settle time (steady.go). It then applies them together.
+// apply queue until it has deferBytes of them, or for a little less than the settle time (pass_steady.go). It then applies them together.
 // A shard that takes part in two-phase commits defers these and batches too. Most of their records then come and go within one call, and
 // are never written. That takes a transfer from 0.61 to 0.53 of etcd's CPU time (peers atomic --only cost).
 //

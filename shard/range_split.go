@@ -18,7 +18,7 @@ import (
 
 // Split. Ask: the leader checks epoch and keys, and that nothing else is under way. Propose: one boundary entry with
 // the complete command, which says what the left shard keeps and has the descriptors of the right-hand shards. Apply:
-// the replica halts at the entry (boundary.go), and the command is checked again against the descriptor, alike on every
+// the replica halts at the entry (range_boundary.go), and the command is checked again against the descriptor, alike on every
 // replica. Commit: one synced batch with the left shard's new descriptor and applied state and the whole first state of
 // every right-hand replica. No data moves. Publish: everything at once. Where the left shard is led, the right-hand
 // replicas campaign at once. A crash before Commit leaves the undivided shard and the entry in its log. A crash after

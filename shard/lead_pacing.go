@@ -7,7 +7,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Pacing of elections and wake-ups (election.go has their queues).
+// Pacing of elections and wake-ups (lead_election.go has their queues).
 //
 // A group that looks for a leader costs CPU time for as long as it looks: it is ticked, and it repeats its requests. If a store
 // starts more elections than it and its peers can finish, all messages wait behind them. Then elections time out, healthy leaders

@@ -106,7 +106,7 @@ type leading struct {
 	since   int32  // ticks since it gave up the lease
 	shed    uint64 // last index when the leadership was last to be given away, see transfers.shed
 
-	// The progress of all live followers, as of the last look or tick (steady.go).
+	// The progress of all live followers, as of the last look or tick (pass_steady.go).
 	acknowledged uint64 // they have the entries up to this index
 	awaited      uint64 // they must have this entry at the next look
 	replicated   bool   // they have the whole log

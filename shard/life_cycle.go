@@ -29,7 +29,7 @@ import (
 // the object is replaced. Whoever still holds the old object finds its inbox closed.
 //
 // Commit and Publish run on one goroutine of the store, so that the sync of a removal does not delay the groups of a
-// worker. Snapshots have another goroutine (snapshot.go), so that an ingest does not delay the other steps.
+// worker. Snapshots have another goroutine (life_snapshot.go), so that an ingest does not delay the other steps.
 
 // lifecycle creates, replaces and removes replicas. It holds the queue of the life-cycle goroutine.
 type lifecycle struct {

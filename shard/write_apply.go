@@ -33,7 +33,7 @@ type applyQueue struct {
 	tasks      []applyTask
 	closed     bool         // faulted or stopped
 	listed     bool         // in deferredApplies.queue; only the worker uses it
-	deferred   atomic.Bool  // it has tasks that no apply worker was woken for (deferred.go)
+	deferred   atomic.Bool  // it has tasks that no apply worker was woken for (write_deferred.go)
 	halt       *halt        // the boundary entry at which apply has halted; no task is taken until it is done
 	halted     atomic.Bool  // halt is set
 	wakeWorker atomic.Bool  // the worker waits for room in the queue, or for apply to finish

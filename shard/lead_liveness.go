@@ -13,7 +13,7 @@ import (
 )
 
 // Events about whole stores, on their way from the Monitor of store liveness to the workers. Each worker looks through
-// its replicas and queues those that an event concerns (election.go).
+// its replicas and queues those that an event concerns (lead_election.go).
 
 // liveEvent is a liveness event about another store, which may affect many groups.
 type liveEvent struct {

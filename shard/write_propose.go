@@ -64,7 +64,7 @@ const (
 // because they hold locks or a claim, or have a higher priority.
 func (s *Store) Write(reqs []WriteRequest) { s.write(reqs, false) }
 
-// write is Write. admitted says that the requests have waited for their turn already (admit.go).
+// write is Write. admitted says that the requests have waited for their turn already (write_admit.go).
 func (s *Store) write(reqs []WriteRequest, admitted bool) {
 	scratch := keyScratch.Get().(*[]uint64)
 	keys := (*scratch)[:0]

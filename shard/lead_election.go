@@ -18,7 +18,7 @@ import (
 //
 // The Monitor reports three events: this store no longer supports another store, another store begins to support this
 // one, or another store no longer leads some groups. Each worker looks through its replicas and queues those that an
-// event concerns. The worker takes replicas from its queues as earlier ones finish (pacing.go), and at most wakeBatch per
+// event concerns. The worker takes replicas from its queues as earlier ones finish (lead_pacing.go), and at most wakeBatch per
 // tick: first those that were awake, then the others in random order. It checks again whether there still is a reason,
 // since much may have changed in the meantime. Then a follower that has lost its leader's store campaigns, and a leader
 // sends a heartbeat.
