@@ -15,7 +15,7 @@ import (
 type ScanOptions struct {
 	Reverse  bool // from the highest key down
 	KeysOnly bool
-	// Restoring also reads the keys of an unfinished restore; see wire.FlagRestoring.
+	// Restoring also reads the keys of an unfinished restore; see wire.Op.Restoring.
 	Restoring bool
 	Limit     int  // rows, 0: no limit
 	Prefetch  bool // fetch the next page while the caller works on this one
@@ -164,9 +164,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	if c.o.KeysOnly {
 		op.Flags |= wire.FlagKeysOnly
 	}
-	if c.o.Restoring {
-		op.Flags |= wire.FlagRestoring
-	}
+	op.Restoring = c.o.Restoring
 	if c.stamps {
 		op.Flags |= wire.FlagStamps
 	}

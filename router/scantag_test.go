@@ -23,6 +23,7 @@ func TestTheOwnersAndPrioritiesOfOperationsReachTheNode(t *testing.T) {
 			{Code: wire.OpScan, Key: key(0), Value: key(1), Owner: 7},
 			{Code: wire.OpScan, Key: key(1), Value: key(2), Low: true, Flags: wire.FlagStale, MaxAge: 1},
 			{Code: wire.OpScan, Key: key(2), Value: key(3)},
+			{Code: wire.OpScan, Key: key(2), Value: key(3), Restoring: true},
 			{Code: wire.OpGet, Key: key(3)},
 		}
 		for i := range sent {
@@ -33,7 +34,8 @@ func TestTheOwnersAndPrioritiesOfOperationsReachTheNode(t *testing.T) {
 		for i, want := range sent {
 			got := ops[i]
 			got.TakeScanTag()
-			if !bytes.Equal(got.Append(nil), want.Append(nil)) || got.Owner != want.Owner || got.Low != want.Low {
+			if !bytes.Equal(got.Append(nil), want.Append(nil)) || got.Owner != want.Owner || got.Low != want.Low ||
+				got.Restoring != want.Restoring {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
 		}

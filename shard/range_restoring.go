@@ -59,7 +59,7 @@ func (r *replica) publishRestoring() {
 // hidesResult reports whether the result of a read speaks of keys that are being restored, or were before it opened its view.
 func (r *replica) hidesResult(op *wire.Op, f *found, before *restoringKeys) bool {
 	after := r.restoring.Load()
-	if before == nil && after == nil || op.Flags&wire.FlagRestoring != 0 {
+	if before == nil && after == nil || op.Restoring {
 		return false
 	}
 	span := f.span(op)

@@ -44,8 +44,6 @@ const (
 	FlagResent uint8 = 1 << 6
 	// FlagNoWait has a Prepare refused that would have to wait for a lock. It shares its bit with FlagResent.
 	FlagNoWait uint8 = 1 << 6
-	// FlagRestoring lets a Scan read the keys of an unfinished restore. It needs cluster version 8, and shares its bit with FlagResent.
-	FlagRestoring uint8 = 1 << 6
 	// FlagStamps has the answer of a Get or Scan end with Stamps.
 	FlagStamps uint8 = 1 << 7
 )
@@ -102,6 +100,9 @@ type Op struct {
 	Owner uint32
 	// Low says that the write or scan has low priority. Append does not encode it; see FlagLowPriority and AppendScanTag.
 	Low bool
+	// Restoring lets a scan read the keys of an unfinished restore. It needs cluster version 8. Append does not encode it; see
+	// AppendScanTag.
+	Restoring bool
 	// Named says that the range which the caller has asked for names a keyspace; see Span.NamesKeyspace. The operation cannot show
 	// that by its keys, because it may be one shard's part of a wider range. Append does not encode it; see MarkNamed.
 	Named bool

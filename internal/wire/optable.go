@@ -127,7 +127,7 @@ const (
 // opTable describes every operation. It has an element for every byte, so that a lookup needs no bounds check.
 var opTable = [256]opInfo{
 	OpGet:          {name: "get", is: read, flags: readFlags},
-	OpScan:         {name: "scan", is: read, operand: rangeEnd, flags: readFlags | FlagReverse | FlagKeysOnly | FlagRestoring},
+	OpScan:         {name: "scan", is: read, operand: rangeEnd, flags: readFlags | FlagReverse | FlagKeysOnly},
 	OpReadIndex:    {name: "read-index", is: request | nodesOnly, operand: clusterID},
 	OpTraceContext: {name: "trace-context"},
 

@@ -7,7 +7,7 @@ import (
 
 // A scan may carry a tag that says for whom it reads and with which priority. The tag ends the value section:
 //
-//	u32 Op.Owner | u8 1 for low priority, or 0
+//	u32 Op.Owner | u8 bit 0 for Op.Low, bit 1 for Op.Restoring
 //
 // Like FlagLowPriority, it exists only on streams to nodes that have announced support for it, and the node removes it on arrival.
 const (
@@ -15,19 +15,24 @@ const (
 	flagScanTag uint8 = 1 << 6
 	// ScanTagSize is the encoded size of a tag, in bytes.
 	ScanTagSize = 5
+
+	tagLow, tagRestoring = 1 << 0, 1 << 1
 )
 
 // OwnerOf returns the Op.Owner for the name of a principal, a host or a keyspace. It is never 0.
 func OwnerOf(name string) uint32 { return max(1, crc32.ChecksumIEEE([]byte(name))) }
 
-// NeedsScanTag reports whether the operation is a scan with an owner or with low priority.
-func (o *Op) NeedsScanTag() bool { return o.Code == OpScan && (o.Owner != 0 || o.Low) }
+// NeedsScanTag reports whether the operation is a scan with a field that only the tag carries.
+func (o *Op) NeedsScanTag() bool { return o.Code == OpScan && (o.Owner != 0 || o.Low || o.Restoring) }
 
 // AppendScanTag adds the tag to the operation, which is encoded in buf[at:].
 func (o *Op) AppendScanTag(buf []byte, at int) []byte {
 	buf = append(binary.BigEndian.AppendUint32(buf, o.Owner), 0)
 	if o.Low {
-		buf[len(buf)-1] = 1
+		buf[len(buf)-1] |= tagLow
+	}
+	if o.Restoring {
+		buf[len(buf)-1] |= tagRestoring
 	}
 	flipScanTag(buf[at:], ScanTagSize)
 	return buf
@@ -40,12 +45,13 @@ func flipScanTag(b []byte, delta int32) {
 	binary.BigEndian.PutUint32(b[40:], binary.BigEndian.Uint32(b[40:])+uint32(delta))
 }
 
-// TakeScanTag moves the tag of a decoded scan into Owner and Low. If the tag is cut short, the flag stays, and Validate rejects it.
+// TakeScanTag moves the tag of a decoded scan into its fields. If the tag is cut short, the flag stays, and Validate rejects it.
 func (o *Op) TakeScanTag() {
 	end := len(o.Value) - ScanTagSize
 	if o.Code != OpScan || o.Flags&flagScanTag == 0 || end < 0 {
 		return
 	}
-	o.Owner, o.Low = binary.BigEndian.Uint32(o.Value[end:]), o.Value[end+4] != 0
+	o.Owner = binary.BigEndian.Uint32(o.Value[end:])
+	o.Low, o.Restoring = o.Value[end+4]&tagLow != 0, o.Value[end+4]&tagRestoring != 0
 	o.Flags, o.Value = o.Flags&^flagScanTag, o.Value[:end:end]
 }

@@ -90,6 +90,7 @@ func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 		done(wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}, nil)
 		return
 	}
+	r.op.Restoring = op.Restoring
 	if op.Owner != 0 && op.ReadsPage() && l.Scans != nil {
 		r.op.Owner, r.op.Low = op.Owner, op.Low
 		page := pageOf(l.store, &r.op, timeout)
