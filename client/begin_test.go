@@ -13,9 +13,13 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
+
+// maxSkew is about the most by which a node's clock can be wrong before the node takes the time of the majority.
+const maxSkew = clock.Precision * 9 / 10
 
 // startSkewed starts a cluster in which the leader of highKey has a clock that is ahead.
 func startSkewed(t *testing.T, skew time.Duration) (*clienttest.Cluster, *client.DB) {
@@ -83,7 +87,7 @@ func TestChangesOfOtherKeysRepeatNoUpdate(t *testing.T) {
 }
 
 func TestReadVersionLiesBetweenEarlierAndLaterWrites(t *testing.T) {
-	for _, skew := range []time.Duration{0, time.Hour} {
+	for _, skew := range []time.Duration{0, maxSkew, time.Hour} {
 		synctest.Test(t, func(t *testing.T) {
 			_, db := startSkewed(t, skew)
 			for _, reads := range []bool{false, true} {
@@ -130,7 +134,7 @@ func TestAConflictShowsOnlyAtTheCommit(t *testing.T) {
 
 func TestAReadOnlyCommitRefusesALaterWriteWithoutAnEarlierOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, db := startSkewed(t, time.Hour)
+		_, db := startSkewed(t, maxSkew)
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("old")))(t)
 		tx := succeeds(db.Begin(t.Context()))(t)
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("earlier")))(t)
@@ -146,7 +150,7 @@ func TestAReadOnlyCommitRefusesALaterWriteWithoutAnEarlierOne(t *testing.T) {
 
 func TestGoroutinesAndClientsShareAVersion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, db := startSkewed(t, time.Hour)
+		c, db := startSkewed(t, maxSkew)
 		succeeds(raiseBoth(t, db)())(t)
 		want := listRows(db.All().Scan(t.Context()))
 		first := succeeds(db.Begin(t.Context()))(t)

@@ -177,6 +177,7 @@ func TestModifiedAndExpiringRows(t *testing.T) {
 			}
 			for _, shift := range []time.Duration{11 * time.Minute, 0} {
 				shifted.Store(int64(shift))
+				time.Sleep(time.Second) // the nodes compare their clocks before they believe a jump
 				for key, read := range readers {
 					if err := read([]byte(key)); !errors.Is(err, client.ErrNotFound) {
 						t.Errorf("%s at %s: %v", key, shift, err)

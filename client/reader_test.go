@@ -107,7 +107,7 @@ func TestRollbackEndsTheReadsOfOtherGoroutines(t *testing.T) {
 func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
 	for _, scans := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			c, db := startSkewed(t, -time.Hour)
+			c, db := startSkewed(t, -maxSkew)
 			other := []byte("y")
 			succeeds(db.All().Put(t.Context(), other, []byte("old")))(t)
 			succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t)

@@ -72,7 +72,7 @@ func compareBoth(t *testing.T, pause time.Duration, since uint64, runs *int) fun
 }
 
 func TestEveryRunSeesOneState(t *testing.T) {
-	for _, skew := range []time.Duration{0, time.Hour} {
+	for _, skew := range []time.Duration{0, maxSkew, time.Hour} {
 		synctest.Test(t, func(t *testing.T) {
 			_, db := startSkewed(t, skew)
 			for i, run := range []runner{db.Read, db.View, db.Update} {

@@ -298,7 +298,7 @@ func TestTheProgramBecomesTheFirstAdminAndHasOnlyTheRightsOfItsCertificate(t *te
 		overNetwork := w.admin(w.addrs[0], admin.WithTLS(ops.CA, ops.Cert, ops.Key))
 		wantDenied := func(why string) {
 			_, err := overNetwork.ApplyAccess(w.within(time.Minute), "principals: [{name: ops, grants: [{admin: true}]}]", 0)
-			if !errors.Is(err, client.ErrDenied) || !strings.Contains(err.Error(), why) {
+			if !errors.Is(err, admin.ErrDenied) || !strings.Contains(err.Error(), why) {
 				w.Fatalf("another certificate gets %v, want %q", err, why)
 			}
 		}

@@ -44,6 +44,10 @@ func (f *fake) TransferLeader(
 	return &sharddv1.TransferLeaderResponse{ToNode: r.GetToNode()}, f.fail
 }
 
+func (f *fake) ListJobs(context.Context, *sharddv1.ListJobsRequest) (*sharddv1.ListJobsResponse, error) {
+	return &sharddv1.ListJobsResponse{}, nil
+}
+
 func (f *fake) ListShards(_ context.Context, r *sharddv1.ListShardsRequest) (*sharddv1.ListShardsResponse, error) {
 	page := len(r.GetAfter())
 	resp := &sharddv1.ListShardsResponse{Shards: f.pages[page]}

@@ -118,7 +118,7 @@ func TestARestoreEndsWithTheRightsOfItsCaller(t *testing.T) {
 				t.Errorf("the restore went on for %s", time.Since(applied))
 			}
 			time.Sleep(time.Minute)
-			s.run("ops", 0, "^$", "scan --prefix new/ --keys-only")
+			s.run("ops", cli.ExitUsage, "restore of these keys is not finished", "scan --prefix new/ --keys-only")
 			s.apply(eve)
 		}
 		s.run("eve", 0, "restored 1 row", "backup restore prod --to-prefix new/")

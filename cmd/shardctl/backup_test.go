@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"strings"
 	"testing"
@@ -136,12 +137,12 @@ func TestAScheduleKeepsWhatIsNotNamed(t *testing.T) {
 		}
 		want := set("user/ --prefix --keep 30 --keep-for 60d --incremental --continuous --full-every 2d --rate 1MiB")
 		want["cron"] = "@weekly"
-		if got := set("--cron @weekly"); !maps.Equal(got, want) {
+		if got := set("--cron @weekly"); !reflect.DeepEqual(got, want) {
 			t.Errorf("a new time has made %v of %v", got, want)
 		}
 		defaults["keep_for_ms"] = 0.0
 		got := set("--cron=@daily --keep=7 --keep-for=0 --incremental=false --continuous=false --full-every=7d --rate=64MiB --start=")
-		if !maps.Equal(got, defaults) {
+		if !reflect.DeepEqual(got, defaults) {
 			t.Errorf("with everything named: %v, want %v", got, defaults)
 		}
 

@@ -18,35 +18,35 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel() // a node that starts after all stops at once
 	for flags, want := range map[string]string{
-		"--listen :0":                                  "set --advertise",
-		"--advertise 127.0.0.1:0":                      "no host or port",
-		"--memtable 2GiB":                              "memtable",
-		"--disk-low 1GiB --disk-critical 2GiB":         "critical",
-		"--log-floor=-5":                               "negative",
-		"--memory-limit 2048":                          "2048 bytes, but must be at least 32MiB",
-		"--snapshot-staging 64":                        "at least 1MiB",
-		"--snapshot-send-limit 100":                    "at least 1KiB",
-		"--view-disk-limit=-1Gi":                       "negative",
-		"--disk-low 0.1":                               "not a whole number",
-		"--heartbeat-ticks 4":                          "three times",
-		"--labels a=" + strings.Repeat("x", 2000):      "1024 bytes",
-		"--labels a=\xff":                              "not UTF-8",
-		"--data-dir data --store-key-file ./data/keys": "store-key-file is in the data directory",
-		"--store-key-file " + strings.Repeat("1", 64):  "the value is a key",
-		"--backup-key-file check_test.go":              "line 1 has more than one word",
-		"--backup-s3-ca check_test.go":                 "PEM",
-		"--backup-s3-auth-endpoint http://[::1]":       "is for roles",
-		"--listen 127.0.0.1:1 --http :1":               "have the same port",
-		"--listen 0.0.0.0:0 --advertise db1:1":         "could reach it at listen 0.0.0.0:0",
-		"--http :0":                                    "could reach it at http :0",
-		"--etcd-listen [::]:0":                         "tls-mode: off",
-		"--name n2":                                    "looks like an id",
-		"--name a,b":                                   "is not a valid name",
+		"--listen :0":                                 "set --advertise",
+		"--advertise 127.0.0.1:0":                     "no host or port",
+		"--memtable 2GiB":                             "memtable",
+		"--disk-low 1GiB --disk-critical 2GiB":        "critical",
+		"--log-floor=-5":                              "negative",
+		"--memory-limit 2048":                         "2048 bytes, but must be at least 32MiB",
+		"--snapshot-staging 64":                       "at least 1MiB",
+		"--snapshot-send-limit 100":                   "at least 1KiB",
+		"--view-disk-limit=-1Gi":                      "negative",
+		"--disk-low 0.1":                              "not a whole number",
+		"--heartbeat-ticks 4":                         "three times",
+		"--labels a=" + strings.Repeat("x", 2000):     "1024 bytes",
+		"--labels a=\xff":                             "not UTF-8",
+		"--store-key-file DIR/keys":                   "store-key-file is in the data directory",
+		"--store-key-file " + strings.Repeat("1", 64): "the value is a key",
+		"--backup-key-file check_test.go":             "line 1 has more than one word",
+		"--backup-s3-ca check_test.go":                "PEM",
+		"--backup-s3-auth-endpoint http://[::1]":      "is for roles",
+		"--listen 127.0.0.1:1 --http :1":              "have the same port",
+		"--listen 0.0.0.0:0 --advertise db1:1":        "could reach it at listen 0.0.0.0:0",
+		"--http :0":                                   "could reach it at http :0",
+		"--etcd-listen [::]:0":                        "tls-mode: off",
+		"--name n2":                                   "looks like an id",
+		"--name a,b":                                  "is not a valid name",
 	} {
 		var said []string
 		for _, command := range []string{"config check", "start"} {
 			var out strings.Builder
-			args := append(strings.Fields(command+" --listen 127.0.0.1:0 "+flags), "--data-dir", t.TempDir())
+			args := strings.Fields(strings.ReplaceAll(command+" --listen 127.0.0.1:0 --data-dir DIR "+flags, "DIR", t.TempDir()))
 			if code := cli.Execute(ended, newRoot(), args, nil, &out, &out); code != cli.ExitUsage {
 				t.Errorf("%s %.40s: exit code %d", command, flags, code)
 			}

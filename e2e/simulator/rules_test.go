@@ -298,7 +298,7 @@ func removedRules() []removedRule {
 			code: "seeding", byMishap: true,
 			what: "A standby whose command was interrupted looks healthy.",
 			edits: []edit{
-				{"backup/restore/follow.go", "s.reportSilentSeed(ctx, heartbeat)", ""},
+				{"backup/restore/follow.go", "s.cfg.Clock.Boot()-heardAt > maxSilence:", "s.cfg.Clock.Boot()-heardAt < 0:"},
 			},
 		},
 		{

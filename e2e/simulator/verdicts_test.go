@@ -26,6 +26,7 @@ import (
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node"
 )
 
@@ -63,7 +64,10 @@ func putValueToAll(db *client.DB, shards []*pb.ShardInfo, value []byte, limit ti
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	return errors.Join(ctxutil.Gather(shards[1:], func(s *pb.ShardInfo) error {
-		if _, err := db.All().CompareAndSwap(ctx, unusedKey(s), math.MaxInt64, value); !errors.Is(err, client.ErrConflict) {
+		_, err := db.All().CompareAndSwap(ctx, unusedKey(s), math.MaxInt64, value)
+		hasPasswords := errors.Is(err, client.ErrDenied) && strings.Contains(err.Error(), "has authentication enabled")
+		isRestoring := errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), wire.RestoringText)
+		if !errors.Is(err, client.ErrConflict) && !hasPasswords && !isRestoring {
 			return fmt.Errorf("a put to s%d: %v", s.GetShardId(), err)
 		}
 		return nil
