@@ -18,8 +18,8 @@ import (
 //	deletion        version 0, expiry 0
 //	range deletion  version 0, expiry 1; the key and the value are the bounds
 //
-// An image has the same rows: each page is a range deletion and puts. Only the file's name tells an image from a log of changes,
-// because older releases take an index with an unknown field for damaged. Releases up to 0.5.0 give both the same kind of name.
+// An image has the same rows: each page is a range deletion and puts. Only the file's name tells an image from a log of changes.
+// In an archive that 0.5.0 or an earlier release has written, both have the same kind of name.
 
 const logSuffix, imageSuffix = ".log.changes", ".image.changes"
 

@@ -10,8 +10,8 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 )
 
-// A manifest may carry the cluster's configuration. It has a checksum of its own, because older releases compute that of the
-// manifest from the fields that they know. They can therefore still verify and restore the rows.
+// A manifest may carry the cluster's configuration. In the stored format it has a checksum of its own, and that of the
+// manifest leaves it out.
 
 // SetConfiguration adds the configuration of the cluster to a manifest that is about to be written.
 func (m *Manifest) SetConfiguration(c *pb.BackupConfiguration) (err error) {

@@ -12,8 +12,7 @@ import (
 	"time"
 )
 
-// A timeline records where it comes from, and that it has ended. These records lie beside its indexes, because older releases take
-// an index with an unknown field for damaged.
+// A timeline records where it comes from, and that it has ended. These records are files beside its indexes.
 
 // Lineage is the origin of a timeline.
 type Lineage struct {

@@ -46,7 +46,7 @@ type Manifest struct {
 	ConfigurationJSON   json.RawMessage `json:"configuration,omitempty"`
 	ConfigurationSHA256 string          `json:"configuration_sha256,omitempty"`
 
-	// Origin is zero in the backups of older releases. They do not know it, so it has a checksum of its own too.
+	// Origin is zero in the backups of older releases. It has a checksum of its own too.
 	Origin       Origin `json:"origin,omitzero"`
 	OriginSHA256 string `json:"origin_sha256,omitempty"`
 

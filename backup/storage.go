@@ -123,8 +123,8 @@ func WithS3Transport(a Access, t http.RoundTripper) Access {
 	return a
 }
 
-// CheckEndpoint refuses an S3Endpoint that is set and malformed. A node only warns of that at its start: earlier releases ran with
-// such a setting, and an upgrade must not stop them.
+// CheckEndpoint refuses an S3Endpoint that is set and malformed. A node only warns of that at its start, because it can
+// serve without backups.
 func CheckEndpoint(text string) error {
 	if endpoint, err := parseEndpoint(text); text != "" && (err != nil || strings.Trim(endpoint.Path, "/") != "") {
 		return errors.New("backup-s3-endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT], without a bucket or keys")

@@ -103,8 +103,7 @@ func (o *options) security() ([]grpc.DialOption, error) {
 // LowPriority returns a context for bulk loads, exports and other background work. Its writes run at full speed while the nodes that
 // they go to have no other writes. Otherwise they wait for a turn, and fail with ErrOverloaded if they get none before their deadline.
 // Its scans, including those of snapshots and the initial rows of watches, yield to other scans. Both slow down further while
-// other requests are delayed, but always keep a small share of each node. Gets are not affected, and nodes of releases without
-// priorities treat the requests like any others.
+// other requests are delayed, but always keep a small share of each node. Gets are not affected.
 func LowPriority(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(router.WithLowPriority(ctx), rpc.PriorityKey, "low")
 }

@@ -43,7 +43,7 @@ type OpResult struct {
 	// Op is get, multi-get, scan, put, delete, compare-and-swap, compare-and-delete, batch, delete-all, update, view, resolve,
 	// snapshot, snapshot-get or snapshot-scan.
 	Op string
-	// Outcome is suitable as a metric label: ok, not-found, conflict, ambiguous, closed, denied, cross-shard, invalid,
+	// Outcome is suitable as a metric label: ok, not-found, conflict, ambiguous, closed, denied, invalid,
 	// overloaded, disk-full, canceled or unavailable. It is aborted if the function of a transaction returned its own error.
 	Outcome string
 	// Elapsed includes all attempts. For a scan it runs until the loop ends, so it includes the time spent in the loop body.

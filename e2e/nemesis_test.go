@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/seeds"
 )
 
@@ -517,6 +518,6 @@ func (n *nemesis) upgrade() {
 	if out, stderr, code := n.c.Ctl("upgrade", "finalize", "--timeout", "60s"); code != 0 {
 		n.t.Fatalf("finalize the upgrade: exit code %d\n%s%s", code, out, stderr)
 	}
-	n.c.WaitVersion(5)
+	n.c.WaitVersion(uint32(clusterversion.Latest))
 	startArchive(n.c)
 }

@@ -427,17 +427,17 @@ func testLookUpsTellTheLabelsOfAllNodes(t *testing.T) {
 	ps := startSettled(t, 3, 2)
 	for _, p := range ps {
 		eventually(t, "labels", func(ctx context.Context) error {
-			resp, err := pb.NewRouteServiceClient(p.conn).Lookup(ctx, &pb.LookupRequest{Key: base.UserStart()})
+			resp, err := pb.NewRouteServiceClient(p.conn).Lookup(ctx, &pb.LookupRequest{Key: base.UserStart(), KnownMembers: new(uint64(0))})
 			if err != nil {
 				return err
 			}
 			names := map[string]bool{}
-			for _, l := range resp.Labels {
-				names[l.Labels["name"]] = true
+			for _, m := range resp.Members.Changed {
+				names[m.Labels["name"]] = true
 			}
 			for _, q := range ps {
 				if !names[q.name] {
-					return fmt.Errorf("%s does not tell of %s: %v", p.name, q.name, resp.Labels)
+					return fmt.Errorf("%s does not tell of %s: %v", p.name, q.name, resp.Members)
 				}
 			}
 			return nil

@@ -496,7 +496,7 @@ func obstacleOf(state *pb.ReplayState) string {
 	return "the standby could not take over: " + state.Obstacle
 }
 
-// Status is Standby for an operator. Its error includes the obstacle, so that every release of shardctl shows that.
+// Status is Standby for an operator. Its error includes the obstacle.
 func Status(ctx context.Context, meta placement.KV) (*pb.ReplayState, error) {
 	state, err := Standby(ctx, meta)
 	if obstacle := obstacleOf(state); obstacle != "" {

@@ -131,7 +131,7 @@ func (s *side) connect(t tenant, clients int) (*etcdDB, error) {
 	return db, err
 }
 
-// awaitIndex waits until the nodes have indexed all writes. etcd and older releases of Shardd have no such metric.
+// awaitIndex waits until the nodes have indexed all writes. etcd has no such metric.
 func (s *side) awaitIndex(ctx context.Context) {
 	for {
 		bytes, err := s.metric(ctx, "shardd_keyspace_unindexed_bytes")

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
-	"path/filepath"
 	"syscall"
 	"testing"
 
@@ -32,12 +31,5 @@ func TestEachStorageErrorHasOneCode(t *testing.T) {
 		if got := RunningStatus(reworded); status.Code(got) != code {
 			t.Errorf("in a running job: %v, want the code %s", got, code)
 		}
-	}
-}
-
-func TestTheKeyErrorOfAnOlderReleaseIsRecognized(t *testing.T) {
-	_, err := backup.KeyIDs(filepath.Join(t.TempDir(), "missing"))
-	if cause := rpc.CauseOf(status.Error(codes.InvalidArgument, err.Error())); cause != rpc.BackupKey {
-		t.Errorf("%v has the cause %q", err, cause)
 	}
 }

@@ -1,8 +1,6 @@
 package rpc
 
 import (
-	"strings"
-
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -35,24 +33,10 @@ func WithCause(code codes.Code, cause Cause, text string) error {
 
 // CauseOf returns the cause that a status names, or "".
 func CauseOf(err error) Cause {
-	s := status.Convert(err)
-	for _, d := range s.Details() {
+	for _, d := range status.Convert(err).Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok && info.GetDomain() == causeDomain {
 			return Cause(info.GetReason())
 		}
-	}
-	return causeInOlderRelease(s)
-}
-
-// causeInOlderRelease recognizes the messages of the releases that send no cause.
-func causeInOlderRelease(s *status.Status) Cause {
-	switch {
-	case s.Code() == codes.InvalidArgument && strings.Contains(s.Message(), "backup-key-file"):
-		return BackupKey
-	case s.Code() == codes.FailedPrecondition && strings.Contains(s.Message(), "no space left on device"):
-		return DestinationFull
-	case s.Code() == codes.AlreadyExists && strings.Contains(s.Message(), "--replace-keyspaces"):
-		return KeyspaceExists
 	}
 	return ""
 }

@@ -27,8 +27,8 @@ func Forward(ctx context.Context, name string) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, ownerKey, name)
 }
 
-// CallerOf returns the caller that Forward has named, on this node or on the node that has called it. Nodes of earlier releases name
-// none, so all their reads have one owner.
+// CallerOf returns the caller that Forward has named, on this node or on the node that has called it. All reads without a name
+// have one owner.
 func CallerOf(ctx context.Context) Caller {
 	own, _ := metadata.FromOutgoingContext(ctx)
 	names := append(append(own[ownerKey], metadata.ValueFromIncomingContext(ctx, ownerKey)...), "")

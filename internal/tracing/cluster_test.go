@@ -176,7 +176,7 @@ func TestANodeSamplesByItsSettings(t *testing.T) {
 		}))
 		n := c.Nodes()[0]
 
-		// With tracing off the node would refuse a trace context, as one of the first release does, and fail the Put.
+		// With tracing off the node would refuse a trace context, and fail the Put.
 		traced := c.Client(t, client.WithTracerProvider(provider(t, r))).All()
 		succeeds(traced.Put(t.Context(), key, nil))(t)
 

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -147,17 +146,6 @@ func (h *Head) Floor() int64 {
 
 // Full reports whether the keyspace has reached its quota.
 func (h *Head) Full() bool { return h.Quota > 0 && h.Bytes >= h.Quota }
-
-// MinVersion returns the lowest cluster version that can serve the keyspace. It follows the layout that encode chooses.
-func (h *Head) MinVersion() clusterversion.Version {
-	switch {
-	case h.LogEnd != 0:
-		return clusterversion.V6
-	case h.Users.Version != 0 || !h.Requests.AreDefault():
-		return clusterversion.V5
-	}
-	return clusterversion.V4
-}
 
 func (h *Head) encode() []byte {
 	layout := int64(layoutVersion)

@@ -2392,7 +2392,7 @@ type LookupRequest struct {
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Towards lower keys: the first shard is the one that holds the largest key below key.
 	Reverse bool `protobuf:"varint,3,opt,name=reverse,proto3" json:"reverse,omitempty"`
-	// The sum of the hashes of the members that the caller knows. If it is set, the response has members instead of addresses and labels.
+	// The sum of the hashes of the members that the caller knows. If it is set, the response has members instead of addresses.
 	KnownMembers *uint64 `protobuf:"fixed64,4,opt,name=known_members,json=knownMembers,proto3,oneof" json:"known_members,omitempty"`
 	// For nodes: respond from the receiver's replica of the meta shard, however stale.
 	OwnReplica bool `protobuf:"varint,5,opt,name=own_replica,json=ownReplica,proto3" json:"own_replica,omitempty"`
@@ -2477,10 +2477,8 @@ func (x *LookupRequest) GetShardId() uint64 {
 type LookupResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Routes []*Route               `protobuf:"bytes,1,rep,name=routes,proto3" json:"routes,omitempty"`
-	// Addresses of all nodes, by node id.
+	// Addresses of all nodes, by node id. Empty with known_members.
 	Addresses map[uint64]string `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// What tells the nodes apart, by node id, as far as the answering node knows.
-	Labels map[uint64]*NodeLabels `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Absent without known_members.
 	Members       *MemberChanges `protobuf:"bytes,4,opt,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2527,13 +2525,6 @@ func (x *LookupResponse) GetRoutes() []*Route {
 func (x *LookupResponse) GetAddresses() map[uint64]string {
 	if x != nil {
 		return x.Addresses
-	}
-	return nil
-}
-
-func (x *LookupResponse) GetLabels() map[uint64]*NodeLabels {
-	if x != nil {
-		return x.Labels
 	}
 	return nil
 }
@@ -2721,50 +2712,6 @@ func (x *Member) GetIssuedS() uint64 {
 	return 0
 }
 
-type NodeLabels struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *NodeLabels) Reset() {
-	*x = NodeLabels{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[32]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *NodeLabels) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*NodeLabels) ProtoMessage() {}
-
-func (x *NodeLabels) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[32]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use NodeLabels.ProtoReflect.Descriptor instead.
-func (*NodeLabels) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{32}
-}
-
-func (x *NodeLabels) GetLabels() map[string]string {
-	if x != nil {
-		return x.Labels
-	}
-	return nil
-}
-
 type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Fixed layout of base.Descriptor.
@@ -2776,7 +2723,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[33]
+	mi := &file_shardd_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +2735,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[33]
+	mi := &file_shardd_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +2748,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Route) GetDescriptor_() []byte {
@@ -2858,7 +2805,7 @@ type JobSpec struct {
 
 func (x *JobSpec) Reset() {
 	*x = JobSpec{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[34]
+	mi := &file_shardd_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2870,7 +2817,7 @@ func (x *JobSpec) String() string {
 func (*JobSpec) ProtoMessage() {}
 
 func (x *JobSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[34]
+	mi := &file_shardd_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2883,7 +2830,7 @@ func (x *JobSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobSpec.ProtoReflect.Descriptor instead.
 func (*JobSpec) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobSpec) GetKind() string {
@@ -3020,7 +2967,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[35]
+	mi := &file_shardd_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3032,7 +2979,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[35]
+	mi := &file_shardd_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3045,7 +2992,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobStep) GetName() string {
@@ -3132,7 +3079,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[36]
+	mi := &file_shardd_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3144,7 +3091,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[36]
+	mi := &file_shardd_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3157,7 +3104,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Job) GetJobId() uint64 {
@@ -3233,7 +3180,7 @@ type StartJobRequest struct {
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[37]
+	mi := &file_shardd_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3245,7 +3192,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[37]
+	mi := &file_shardd_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3258,7 +3205,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StartJobRequest) GetSpec() *JobSpec {
@@ -3285,7 +3232,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[38]
+	mi := &file_shardd_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3297,7 +3244,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[38]
+	mi := &file_shardd_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3310,7 +3257,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *StartJobResponse) GetJob() *Job {
@@ -3332,7 +3279,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[39]
+	mi := &file_shardd_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3344,7 +3291,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[39]
+	mi := &file_shardd_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3357,7 +3304,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListJobsRequest) GetRunning() bool {
@@ -3383,7 +3330,7 @@ type ListJobsResponse struct {
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[40]
+	mi := &file_shardd_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3395,7 +3342,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[40]
+	mi := &file_shardd_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3408,7 +3355,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -3427,7 +3374,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[41]
+	mi := &file_shardd_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3386,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[41]
+	mi := &file_shardd_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3399,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetJobRequest) GetJobId() uint64 {
@@ -3471,7 +3418,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[42]
+	mi := &file_shardd_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3483,7 +3430,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[42]
+	mi := &file_shardd_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3496,7 +3443,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -3515,7 +3462,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[43]
+	mi := &file_shardd_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3527,7 +3474,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[43]
+	mi := &file_shardd_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3540,7 +3487,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CancelJobRequest) GetJobId() uint64 {
@@ -3559,7 +3506,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[44]
+	mi := &file_shardd_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3571,7 +3518,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[44]
+	mi := &file_shardd_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3584,7 +3531,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -3603,7 +3550,7 @@ type UndrainRequest struct {
 
 func (x *UndrainRequest) Reset() {
 	*x = UndrainRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[45]
+	mi := &file_shardd_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3615,7 +3562,7 @@ func (x *UndrainRequest) String() string {
 func (*UndrainRequest) ProtoMessage() {}
 
 func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[45]
+	mi := &file_shardd_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3628,7 +3575,7 @@ func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainRequest.ProtoReflect.Descriptor instead.
 func (*UndrainRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UndrainRequest) GetNodeId() uint64 {
@@ -3646,7 +3593,7 @@ type UndrainResponse struct {
 
 func (x *UndrainResponse) Reset() {
 	*x = UndrainResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[46]
+	mi := &file_shardd_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3605,7 @@ func (x *UndrainResponse) String() string {
 func (*UndrainResponse) ProtoMessage() {}
 
 func (x *UndrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[46]
+	mi := &file_shardd_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3618,7 @@ func (x *UndrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainResponse.ProtoReflect.Descriptor instead.
 func (*UndrainResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 type SetSnapshotLimitsRequest struct {
@@ -3685,7 +3632,7 @@ type SetSnapshotLimitsRequest struct {
 
 func (x *SetSnapshotLimitsRequest) Reset() {
 	*x = SetSnapshotLimitsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[47]
+	mi := &file_shardd_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3697,7 +3644,7 @@ func (x *SetSnapshotLimitsRequest) String() string {
 func (*SetSnapshotLimitsRequest) ProtoMessage() {}
 
 func (x *SetSnapshotLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[47]
+	mi := &file_shardd_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3710,7 +3657,7 @@ func (x *SetSnapshotLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSnapshotLimitsRequest.ProtoReflect.Descriptor instead.
 func (*SetSnapshotLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetSnapshotLimitsRequest) GetSendBytesPerSecond() uint64 {
@@ -3737,7 +3684,7 @@ type SetSnapshotLimitsResponse struct {
 
 func (x *SetSnapshotLimitsResponse) Reset() {
 	*x = SetSnapshotLimitsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[48]
+	mi := &file_shardd_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3749,7 +3696,7 @@ func (x *SetSnapshotLimitsResponse) String() string {
 func (*SetSnapshotLimitsResponse) ProtoMessage() {}
 
 func (x *SetSnapshotLimitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[48]
+	mi := &file_shardd_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3762,7 +3709,7 @@ func (x *SetSnapshotLimitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSnapshotLimitsResponse.ProtoReflect.Descriptor instead.
 func (*SetSnapshotLimitsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SetSnapshotLimitsResponse) GetSendBytesPerSecond() uint64 {
@@ -3787,7 +3734,7 @@ type ListSnapshotsRequest struct {
 
 func (x *ListSnapshotsRequest) Reset() {
 	*x = ListSnapshotsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[49]
+	mi := &file_shardd_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3799,7 +3746,7 @@ func (x *ListSnapshotsRequest) String() string {
 func (*ListSnapshotsRequest) ProtoMessage() {}
 
 func (x *ListSnapshotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[49]
+	mi := &file_shardd_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3812,7 +3759,7 @@ func (x *ListSnapshotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSnapshotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSnapshotsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 type ListSnapshotsResponse struct {
@@ -3824,7 +3771,7 @@ type ListSnapshotsResponse struct {
 
 func (x *ListSnapshotsResponse) Reset() {
 	*x = ListSnapshotsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[50]
+	mi := &file_shardd_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3836,7 +3783,7 @@ func (x *ListSnapshotsResponse) String() string {
 func (*ListSnapshotsResponse) ProtoMessage() {}
 
 func (x *ListSnapshotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[50]
+	mi := &file_shardd_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3849,7 +3796,7 @@ func (x *ListSnapshotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSnapshotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSnapshotsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListSnapshotsResponse) GetSnapshots() []*SnapshotProgress {
@@ -3887,7 +3834,7 @@ type SnapshotProgress struct {
 
 func (x *SnapshotProgress) Reset() {
 	*x = SnapshotProgress{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	mi := &file_shardd_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3899,7 +3846,7 @@ func (x *SnapshotProgress) String() string {
 func (*SnapshotProgress) ProtoMessage() {}
 
 func (x *SnapshotProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[51]
+	mi := &file_shardd_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3912,7 +3859,7 @@ func (x *SnapshotProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgress.ProtoReflect.Descriptor instead.
 func (*SnapshotProgress) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SnapshotProgress) GetShardId() uint64 {
@@ -4014,7 +3961,7 @@ type LatencyRequest struct {
 
 func (x *LatencyRequest) Reset() {
 	*x = LatencyRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4026,7 +3973,7 @@ func (x *LatencyRequest) String() string {
 func (*LatencyRequest) ProtoMessage() {}
 
 func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4039,7 +3986,7 @@ func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
 func (*LatencyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 type LatencyResponse struct {
@@ -4057,7 +4004,7 @@ type LatencyResponse struct {
 
 func (x *LatencyResponse) Reset() {
 	*x = LatencyResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4069,7 +4016,7 @@ func (x *LatencyResponse) String() string {
 func (*LatencyResponse) ProtoMessage() {}
 
 func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4082,7 +4029,7 @@ func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
 func (*LatencyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LatencyResponse) GetNodeId() uint64 {
@@ -4134,7 +4081,7 @@ type BackgroundYield struct {
 
 func (x *BackgroundYield) Reset() {
 	*x = BackgroundYield{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4146,7 +4093,7 @@ func (x *BackgroundYield) String() string {
 func (*BackgroundYield) ProtoMessage() {}
 
 func (x *BackgroundYield) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4159,7 +4106,7 @@ func (x *BackgroundYield) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackgroundYield.ProtoReflect.Descriptor instead.
 func (*BackgroundYield) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *BackgroundYield) GetWork() string {
@@ -4201,7 +4148,7 @@ type StageLatency struct {
 
 func (x *StageLatency) Reset() {
 	*x = StageLatency{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4213,7 +4160,7 @@ func (x *StageLatency) String() string {
 func (*StageLatency) ProtoMessage() {}
 
 func (x *StageLatency) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4226,7 +4173,7 @@ func (x *StageLatency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageLatency.ProtoReflect.Descriptor instead.
 func (*StageLatency) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *StageLatency) GetOperation() string {
@@ -4272,7 +4219,7 @@ type RequestHistoryRequest struct {
 
 func (x *RequestHistoryRequest) Reset() {
 	*x = RequestHistoryRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4284,7 +4231,7 @@ func (x *RequestHistoryRequest) String() string {
 func (*RequestHistoryRequest) ProtoMessage() {}
 
 func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4297,7 +4244,7 @@ func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHistoryRequest.ProtoReflect.Descriptor instead.
 func (*RequestHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 type RequestHistoryResponse struct {
@@ -4315,7 +4262,7 @@ type RequestHistoryResponse struct {
 
 func (x *RequestHistoryResponse) Reset() {
 	*x = RequestHistoryResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4327,7 +4274,7 @@ func (x *RequestHistoryResponse) String() string {
 func (*RequestHistoryResponse) ProtoMessage() {}
 
 func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4340,7 +4287,7 @@ func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestHistoryResponse.ProtoReflect.Descriptor instead.
 func (*RequestHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RequestHistoryResponse) GetClusterId() string {
@@ -4391,7 +4338,7 @@ type RequestInterval struct {
 
 func (x *RequestInterval) Reset() {
 	*x = RequestInterval{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4403,7 +4350,7 @@ func (x *RequestInterval) String() string {
 func (*RequestInterval) ProtoMessage() {}
 
 func (x *RequestInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4416,7 +4363,7 @@ func (x *RequestInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestInterval.ProtoReflect.Descriptor instead.
 func (*RequestInterval) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RequestInterval) GetReads() *RequestCounts {
@@ -4453,7 +4400,7 @@ type RequestCounts struct {
 
 func (x *RequestCounts) Reset() {
 	*x = RequestCounts{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4465,7 +4412,7 @@ func (x *RequestCounts) String() string {
 func (*RequestCounts) ProtoMessage() {}
 
 func (x *RequestCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4478,7 +4425,7 @@ func (x *RequestCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestCounts.ProtoReflect.Descriptor instead.
 func (*RequestCounts) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RequestCounts) GetRequests() uint64 {
@@ -4514,7 +4461,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4526,7 +4473,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4539,7 +4486,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListEventsRequest) GetLimit() uint32 {
@@ -4565,7 +4512,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4577,7 +4524,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4590,7 +4537,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListEventsResponse) GetEvents() []*ClusterEvent {
@@ -4620,7 +4567,7 @@ type ClusterEvent struct {
 
 func (x *ClusterEvent) Reset() {
 	*x = ClusterEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4632,7 +4579,7 @@ func (x *ClusterEvent) String() string {
 func (*ClusterEvent) ProtoMessage() {}
 
 func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4645,7 +4592,7 @@ func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEvent.ProtoReflect.Descriptor instead.
 func (*ClusterEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ClusterEvent) GetUnixMs() uint64 {
@@ -4698,7 +4645,7 @@ type LivenessRequest struct {
 
 func (x *LivenessRequest) Reset() {
 	*x = LivenessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4710,7 +4657,7 @@ func (x *LivenessRequest) String() string {
 func (*LivenessRequest) ProtoMessage() {}
 
 func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4723,7 +4670,7 @@ func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessRequest.ProtoReflect.Descriptor instead.
 func (*LivenessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 type LivenessResponse struct {
@@ -4742,7 +4689,7 @@ type LivenessResponse struct {
 
 func (x *LivenessResponse) Reset() {
 	*x = LivenessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4754,7 +4701,7 @@ func (x *LivenessResponse) String() string {
 func (*LivenessResponse) ProtoMessage() {}
 
 func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4767,7 +4714,7 @@ func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessResponse.ProtoReflect.Descriptor instead.
 func (*LivenessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *LivenessResponse) GetNodeId() uint64 {
@@ -4825,7 +4772,7 @@ type PeerLiveness struct {
 
 func (x *PeerLiveness) Reset() {
 	*x = PeerLiveness{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4837,7 +4784,7 @@ func (x *PeerLiveness) String() string {
 func (*PeerLiveness) ProtoMessage() {}
 
 func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4850,7 +4797,7 @@ func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerLiveness.ProtoReflect.Descriptor instead.
 func (*PeerLiveness) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *PeerLiveness) GetNodeId() uint64 {
@@ -4917,7 +4864,7 @@ type Support struct {
 
 func (x *Support) Reset() {
 	*x = Support{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4929,7 +4876,7 @@ func (x *Support) String() string {
 func (*Support) ProtoMessage() {}
 
 func (x *Support) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4942,7 +4889,7 @@ func (x *Support) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Support.ProtoReflect.Descriptor instead.
 func (*Support) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Support) GetIncarnation() uint64 {
@@ -4982,7 +4929,7 @@ type WhyRequest struct {
 
 func (x *WhyRequest) Reset() {
 	*x = WhyRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4994,7 +4941,7 @@ func (x *WhyRequest) String() string {
 func (*WhyRequest) ProtoMessage() {}
 
 func (x *WhyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5007,7 +4954,7 @@ func (x *WhyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyRequest.ProtoReflect.Descriptor instead.
 func (*WhyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *WhyRequest) GetSubject() isWhyRequest_Subject {
@@ -5091,7 +5038,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5103,7 +5050,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5116,7 +5063,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Decision) GetUnixMs() uint64 {
@@ -5174,7 +5121,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5186,7 +5133,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5199,7 +5146,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Candidate) GetWhat() string {
@@ -5244,7 +5191,7 @@ type WhyResponse struct {
 
 func (x *WhyResponse) Reset() {
 	*x = WhyResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5256,7 +5203,7 @@ func (x *WhyResponse) String() string {
 func (*WhyResponse) ProtoMessage() {}
 
 func (x *WhyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5269,7 +5216,7 @@ func (x *WhyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyResponse.ProtoReflect.Descriptor instead.
 func (*WhyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *WhyResponse) GetSummary() string {
@@ -5301,7 +5248,7 @@ type BalanceStatusRequest struct {
 
 func (x *BalanceStatusRequest) Reset() {
 	*x = BalanceStatusRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5313,7 +5260,7 @@ func (x *BalanceStatusRequest) String() string {
 func (*BalanceStatusRequest) ProtoMessage() {}
 
 func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5326,7 +5273,7 @@ func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusRequest.ProtoReflect.Descriptor instead.
 func (*BalanceStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 type Operator struct {
@@ -5348,7 +5295,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5360,7 +5307,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5373,7 +5320,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Operator) GetOperatorId() uint64 {
@@ -5471,7 +5418,7 @@ type BalanceStatusResponse struct {
 
 func (x *BalanceStatusResponse) Reset() {
 	*x = BalanceStatusResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5483,7 +5430,7 @@ func (x *BalanceStatusResponse) String() string {
 func (*BalanceStatusResponse) ProtoMessage() {}
 
 func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5496,7 +5443,7 @@ func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusResponse.ProtoReflect.Descriptor instead.
 func (*BalanceStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *BalanceStatusResponse) GetState() string {
@@ -5621,7 +5568,7 @@ type Count struct {
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5633,7 +5580,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5646,7 +5593,7 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *Count) GetWhat() string {
@@ -5688,7 +5635,7 @@ type BalanceLimits struct {
 
 func (x *BalanceLimits) Reset() {
 	*x = BalanceLimits{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5700,7 +5647,7 @@ func (x *BalanceLimits) String() string {
 func (*BalanceLimits) ProtoMessage() {}
 
 func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5713,7 +5660,7 @@ func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceLimits.ProtoReflect.Descriptor instead.
 func (*BalanceLimits) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *BalanceLimits) GetOperators() uint32 {
@@ -5794,7 +5741,7 @@ type SetBalanceRequest struct {
 
 func (x *SetBalanceRequest) Reset() {
 	*x = SetBalanceRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5806,7 +5753,7 @@ func (x *SetBalanceRequest) String() string {
 func (*SetBalanceRequest) ProtoMessage() {}
 
 func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5819,7 +5766,7 @@ func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceRequest.ProtoReflect.Descriptor instead.
 func (*SetBalanceRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SetBalanceRequest) GetPause() []string {
@@ -5860,7 +5807,7 @@ type SetBalanceResponse struct {
 
 func (x *SetBalanceResponse) Reset() {
 	*x = SetBalanceResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5872,7 +5819,7 @@ func (x *SetBalanceResponse) String() string {
 func (*SetBalanceResponse) ProtoMessage() {}
 
 func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5885,7 +5832,7 @@ func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceResponse.ProtoReflect.Descriptor instead.
 func (*SetBalanceResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SetBalanceResponse) GetLimits() *BalanceLimits {
@@ -5917,7 +5864,7 @@ type SimulateRequest struct {
 
 func (x *SimulateRequest) Reset() {
 	*x = SimulateRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5929,7 +5876,7 @@ func (x *SimulateRequest) String() string {
 func (*SimulateRequest) ProtoMessage() {}
 
 func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5942,7 +5889,7 @@ func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateRequest.ProtoReflect.Descriptor instead.
 func (*SimulateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SimulateRequest) GetAddNodes() []string {
@@ -5988,7 +5935,7 @@ type SimulatedMove struct {
 
 func (x *SimulatedMove) Reset() {
 	*x = SimulatedMove{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6000,7 +5947,7 @@ func (x *SimulatedMove) String() string {
 func (*SimulatedMove) ProtoMessage() {}
 
 func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6013,7 +5960,7 @@ func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedMove.ProtoReflect.Descriptor instead.
 func (*SimulatedMove) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SimulatedMove) GetAtMs() uint64 {
@@ -6082,7 +6029,7 @@ type SimulatedNode struct {
 
 func (x *SimulatedNode) Reset() {
 	*x = SimulatedNode{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6094,7 +6041,7 @@ func (x *SimulatedNode) String() string {
 func (*SimulatedNode) ProtoMessage() {}
 
 func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6107,7 +6054,7 @@ func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedNode.ProtoReflect.Descriptor instead.
 func (*SimulatedNode) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SimulatedNode) GetNodeId() uint64 {
@@ -6190,7 +6137,7 @@ type SimulateResponse struct {
 
 func (x *SimulateResponse) Reset() {
 	*x = SimulateResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6202,7 +6149,7 @@ func (x *SimulateResponse) String() string {
 func (*SimulateResponse) ProtoMessage() {}
 
 func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6215,7 +6162,7 @@ func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateResponse.ProtoReflect.Descriptor instead.
 func (*SimulateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *SimulateResponse) GetMoves() []*SimulatedMove {
@@ -6275,7 +6222,7 @@ type GetZonesRequest struct {
 
 func (x *GetZonesRequest) Reset() {
 	*x = GetZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6287,7 +6234,7 @@ func (x *GetZonesRequest) String() string {
 func (*GetZonesRequest) ProtoMessage() {}
 
 func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6300,7 +6247,7 @@ func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesRequest.ProtoReflect.Descriptor instead.
 func (*GetZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 type GetZonesResponse struct {
@@ -6314,7 +6261,7 @@ type GetZonesResponse struct {
 
 func (x *GetZonesResponse) Reset() {
 	*x = GetZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6326,7 +6273,7 @@ func (x *GetZonesResponse) String() string {
 func (*GetZonesResponse) ProtoMessage() {}
 
 func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6339,7 +6286,7 @@ func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesResponse.ProtoReflect.Descriptor instead.
 func (*GetZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *GetZonesResponse) GetYaml() string {
@@ -6368,7 +6315,7 @@ type ApplyZonesRequest struct {
 
 func (x *ApplyZonesRequest) Reset() {
 	*x = ApplyZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6380,7 +6327,7 @@ func (x *ApplyZonesRequest) String() string {
 func (*ApplyZonesRequest) ProtoMessage() {}
 
 func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6393,7 +6340,7 @@ func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ApplyZonesRequest) GetYaml() string {
@@ -6430,7 +6377,7 @@ type ApplyZonesResponse struct {
 
 func (x *ApplyZonesResponse) Reset() {
 	*x = ApplyZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6442,7 +6389,7 @@ func (x *ApplyZonesResponse) String() string {
 func (*ApplyZonesResponse) ProtoMessage() {}
 
 func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6455,7 +6402,7 @@ func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ApplyZonesResponse) GetDiff() []string {
@@ -6488,7 +6435,7 @@ type ExplainZonesRequest struct {
 
 func (x *ExplainZonesRequest) Reset() {
 	*x = ExplainZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6500,7 +6447,7 @@ func (x *ExplainZonesRequest) String() string {
 func (*ExplainZonesRequest) ProtoMessage() {}
 
 func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6513,7 +6460,7 @@ func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesRequest.ProtoReflect.Descriptor instead.
 func (*ExplainZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ExplainZonesRequest) GetShardId() uint64 {
@@ -6537,7 +6484,7 @@ type ExplainedReplica struct {
 
 func (x *ExplainedReplica) Reset() {
 	*x = ExplainedReplica{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6549,7 +6496,7 @@ func (x *ExplainedReplica) String() string {
 func (*ExplainedReplica) ProtoMessage() {}
 
 func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6562,7 +6509,7 @@ func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedReplica.ProtoReflect.Descriptor instead.
 func (*ExplainedReplica) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ExplainedReplica) GetNodeId() uint64 {
@@ -6616,7 +6563,7 @@ type ExplainZonesResponse struct {
 
 func (x *ExplainZonesResponse) Reset() {
 	*x = ExplainZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6628,7 +6575,7 @@ func (x *ExplainZonesResponse) String() string {
 func (*ExplainZonesResponse) ProtoMessage() {}
 
 func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6641,7 +6588,7 @@ func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesResponse.ProtoReflect.Descriptor instead.
 func (*ExplainZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ExplainZonesResponse) GetRule() string {
@@ -6687,7 +6634,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6699,7 +6646,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6712,7 +6659,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 type GetAccessResponse struct {
@@ -6732,7 +6679,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6744,7 +6691,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6757,7 +6704,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *GetAccessResponse) GetYaml() string {
@@ -6808,7 +6755,7 @@ type ApplyAccessRequest struct {
 
 func (x *ApplyAccessRequest) Reset() {
 	*x = ApplyAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6820,7 +6767,7 @@ func (x *ApplyAccessRequest) String() string {
 func (*ApplyAccessRequest) ProtoMessage() {}
 
 func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6833,7 +6780,7 @@ func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessRequest.ProtoReflect.Descriptor instead.
 func (*ApplyAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *ApplyAccessRequest) GetYaml() string {
@@ -6872,7 +6819,7 @@ type ApplyAccessResponse struct {
 
 func (x *ApplyAccessResponse) Reset() {
 	*x = ApplyAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6884,7 +6831,7 @@ func (x *ApplyAccessResponse) String() string {
 func (*ApplyAccessResponse) ProtoMessage() {}
 
 func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6897,7 +6844,7 @@ func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessResponse.ProtoReflect.Descriptor instead.
 func (*ApplyAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *ApplyAccessResponse) GetDiff() []string {
@@ -6943,7 +6890,7 @@ type ExplainAccessRequest struct {
 
 func (x *ExplainAccessRequest) Reset() {
 	*x = ExplainAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6955,7 +6902,7 @@ func (x *ExplainAccessRequest) String() string {
 func (*ExplainAccessRequest) ProtoMessage() {}
 
 func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6968,7 +6915,7 @@ func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessRequest.ProtoReflect.Descriptor instead.
 func (*ExplainAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ExplainAccessRequest) GetPrincipal() string {
@@ -7010,7 +6957,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7022,7 +6969,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7035,7 +6982,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *AccessGrant) GetGrant() string {
@@ -7070,7 +7017,7 @@ type ExplainAccessResponse struct {
 
 func (x *ExplainAccessResponse) Reset() {
 	*x = ExplainAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7082,7 +7029,7 @@ func (x *ExplainAccessResponse) String() string {
 func (*ExplainAccessResponse) ProtoMessage() {}
 
 func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7095,7 +7042,7 @@ func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessResponse.ProtoReflect.Descriptor instead.
 func (*ExplainAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ExplainAccessResponse) GetAllowed() bool {
@@ -7148,7 +7095,7 @@ type AccessUsageRequest struct {
 
 func (x *AccessUsageRequest) Reset() {
 	*x = AccessUsageRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7160,7 +7107,7 @@ func (x *AccessUsageRequest) String() string {
 func (*AccessUsageRequest) ProtoMessage() {}
 
 func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7173,7 +7120,7 @@ func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageRequest.ProtoReflect.Descriptor instead.
 func (*AccessUsageRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 type AccessUsageResponse struct {
@@ -7190,7 +7137,7 @@ type AccessUsageResponse struct {
 
 func (x *AccessUsageResponse) Reset() {
 	*x = AccessUsageResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7202,7 +7149,7 @@ func (x *AccessUsageResponse) String() string {
 func (*AccessUsageResponse) ProtoMessage() {}
 
 func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7215,7 +7162,7 @@ func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageResponse.ProtoReflect.Descriptor instead.
 func (*AccessUsageResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *AccessUsageResponse) GetNodeId() uint64 {
@@ -7259,7 +7206,7 @@ type CallerUsage struct {
 
 func (x *CallerUsage) Reset() {
 	*x = CallerUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7271,7 +7218,7 @@ func (x *CallerUsage) String() string {
 func (*CallerUsage) ProtoMessage() {}
 
 func (x *CallerUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7284,7 +7231,7 @@ func (x *CallerUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallerUsage.ProtoReflect.Descriptor instead.
 func (*CallerUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *CallerUsage) GetPrincipal() string {
@@ -7324,7 +7271,7 @@ type LimitUsage struct {
 
 func (x *LimitUsage) Reset() {
 	*x = LimitUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7336,7 +7283,7 @@ func (x *LimitUsage) String() string {
 func (*LimitUsage) ProtoMessage() {}
 
 func (x *LimitUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7349,7 +7296,7 @@ func (x *LimitUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitUsage.ProtoReflect.Descriptor instead.
 func (*LimitUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *LimitUsage) GetLimit() string {
@@ -7391,7 +7338,7 @@ type ShardLogRequest struct {
 
 func (x *ShardLogRequest) Reset() {
 	*x = ShardLogRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7403,7 +7350,7 @@ func (x *ShardLogRequest) String() string {
 func (*ShardLogRequest) ProtoMessage() {}
 
 func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7416,7 +7363,7 @@ func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogRequest.ProtoReflect.Descriptor instead.
 func (*ShardLogRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ShardLogRequest) GetShardId() uint64 {
@@ -7446,7 +7393,7 @@ type ShardEvent struct {
 
 func (x *ShardEvent) Reset() {
 	*x = ShardEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7458,7 +7405,7 @@ func (x *ShardEvent) String() string {
 func (*ShardEvent) ProtoMessage() {}
 
 func (x *ShardEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7471,7 +7418,7 @@ func (x *ShardEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardEvent.ProtoReflect.Descriptor instead.
 func (*ShardEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ShardEvent) GetUnixMs() uint64 {
@@ -7512,7 +7459,7 @@ type ShardLogResponse struct {
 
 func (x *ShardLogResponse) Reset() {
 	*x = ShardLogResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7524,7 +7471,7 @@ func (x *ShardLogResponse) String() string {
 func (*ShardLogResponse) ProtoMessage() {}
 
 func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7537,7 +7484,7 @@ func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogResponse.ProtoReflect.Descriptor instead.
 func (*ShardLogResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ShardLogResponse) GetEvents() []*ShardEvent {
@@ -7559,7 +7506,7 @@ type TopRequest struct {
 
 func (x *TopRequest) Reset() {
 	*x = TopRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7571,7 +7518,7 @@ func (x *TopRequest) String() string {
 func (*TopRequest) ProtoMessage() {}
 
 func (x *TopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7584,7 +7531,7 @@ func (x *TopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopRequest.ProtoReflect.Descriptor instead.
 func (*TopRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *TopRequest) GetShards() uint32 {
@@ -7613,7 +7560,7 @@ type TopResponse struct {
 
 func (x *TopResponse) Reset() {
 	*x = TopResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7625,7 +7572,7 @@ func (x *TopResponse) String() string {
 func (*TopResponse) ProtoMessage() {}
 
 func (x *TopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7638,7 +7585,7 @@ func (x *TopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopResponse.ProtoReflect.Descriptor instead.
 func (*TopResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *TopResponse) GetNodes() []*NodeInfo {
@@ -7680,7 +7627,7 @@ type HotKeysRequest struct {
 
 func (x *HotKeysRequest) Reset() {
 	*x = HotKeysRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7692,7 +7639,7 @@ func (x *HotKeysRequest) String() string {
 func (*HotKeysRequest) ProtoMessage() {}
 
 func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7705,7 +7652,7 @@ func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysRequest.ProtoReflect.Descriptor instead.
 func (*HotKeysRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *HotKeysRequest) GetShardId() uint64 {
@@ -7735,7 +7682,7 @@ type HotKey struct {
 
 func (x *HotKey) Reset() {
 	*x = HotKey{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7747,7 +7694,7 @@ func (x *HotKey) String() string {
 func (*HotKey) ProtoMessage() {}
 
 func (x *HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7760,7 +7707,7 @@ func (x *HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKey.ProtoReflect.Descriptor instead.
 func (*HotKey) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *HotKey) GetKey() []byte {
@@ -7795,7 +7742,7 @@ type HotKeysResponse struct {
 
 func (x *HotKeysResponse) Reset() {
 	*x = HotKeysResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7807,7 +7754,7 @@ func (x *HotKeysResponse) String() string {
 func (*HotKeysResponse) ProtoMessage() {}
 
 func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7820,7 +7767,7 @@ func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysResponse.ProtoReflect.Descriptor instead.
 func (*HotKeysResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *HotKeysResponse) GetKeys() []*HotKey {
@@ -7858,7 +7805,7 @@ type HotMapRequest struct {
 
 func (x *HotMapRequest) Reset() {
 	*x = HotMapRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7870,7 +7817,7 @@ func (x *HotMapRequest) String() string {
 func (*HotMapRequest) ProtoMessage() {}
 
 func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7883,7 +7830,7 @@ func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapRequest.ProtoReflect.Descriptor instead.
 func (*HotMapRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *HotMapRequest) GetBackMs() uint64 {
@@ -7929,7 +7876,7 @@ type HotMapResponse struct {
 
 func (x *HotMapResponse) Reset() {
 	*x = HotMapResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7941,7 +7888,7 @@ func (x *HotMapResponse) String() string {
 func (*HotMapResponse) ProtoMessage() {}
 
 func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7954,7 +7901,7 @@ func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapResponse.ProtoReflect.Descriptor instead.
 func (*HotMapResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *HotMapResponse) GetBounds() [][]byte {
@@ -7995,7 +7942,7 @@ type DecommissionNodeRequest struct {
 
 func (x *DecommissionNodeRequest) Reset() {
 	*x = DecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8007,7 +7954,7 @@ func (x *DecommissionNodeRequest) String() string {
 func (*DecommissionNodeRequest) ProtoMessage() {}
 
 func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8020,7 +7967,7 @@ func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *DecommissionNodeRequest) GetNodeId() uint64 {
@@ -8054,7 +8001,7 @@ type DecommissionNodeResponse struct {
 
 func (x *DecommissionNodeResponse) Reset() {
 	*x = DecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8066,7 +8013,7 @@ func (x *DecommissionNodeResponse) String() string {
 func (*DecommissionNodeResponse) ProtoMessage() {}
 
 func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8079,7 +8026,7 @@ func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *DecommissionNodeResponse) GetJob() *Job {
@@ -8133,7 +8080,7 @@ type RecommissionNodeRequest struct {
 
 func (x *RecommissionNodeRequest) Reset() {
 	*x = RecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8145,7 +8092,7 @@ func (x *RecommissionNodeRequest) String() string {
 func (*RecommissionNodeRequest) ProtoMessage() {}
 
 func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8158,7 +8105,7 @@ func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RecommissionNodeRequest) GetNodeId() uint64 {
@@ -8176,7 +8123,7 @@ type RecommissionNodeResponse struct {
 
 func (x *RecommissionNodeResponse) Reset() {
 	*x = RecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8188,7 +8135,7 @@ func (x *RecommissionNodeResponse) String() string {
 func (*RecommissionNodeResponse) ProtoMessage() {}
 
 func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8201,7 +8148,7 @@ func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 type RemoveNodeRequest struct {
@@ -8215,7 +8162,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8227,7 +8174,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8240,7 +8187,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -8267,7 +8214,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8279,7 +8226,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8292,7 +8239,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *RemoveNodeResponse) GetShards() uint32 {
@@ -8318,7 +8265,7 @@ type RecoverQuorumRequest struct {
 
 func (x *RecoverQuorumRequest) Reset() {
 	*x = RecoverQuorumRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8330,7 +8277,7 @@ func (x *RecoverQuorumRequest) String() string {
 func (*RecoverQuorumRequest) ProtoMessage() {}
 
 func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8343,7 +8290,7 @@ func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumRequest.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *RecoverQuorumRequest) GetAction() string {
@@ -8397,7 +8344,7 @@ type RecoverShard struct {
 
 func (x *RecoverShard) Reset() {
 	*x = RecoverShard{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8409,7 +8356,7 @@ func (x *RecoverShard) String() string {
 func (*RecoverShard) ProtoMessage() {}
 
 func (x *RecoverShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8422,7 +8369,7 @@ func (x *RecoverShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverShard.ProtoReflect.Descriptor instead.
 func (*RecoverShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *RecoverShard) GetShardId() uint64 {
@@ -8516,7 +8463,7 @@ type RecoverQuorumResponse struct {
 
 func (x *RecoverQuorumResponse) Reset() {
 	*x = RecoverQuorumResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8528,7 +8475,7 @@ func (x *RecoverQuorumResponse) String() string {
 func (*RecoverQuorumResponse) ProtoMessage() {}
 
 func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8541,7 +8488,7 @@ func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumResponse.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *RecoverQuorumResponse) GetPlanToken() string {
@@ -8587,7 +8534,7 @@ type ClusterVersionRequest struct {
 
 func (x *ClusterVersionRequest) Reset() {
 	*x = ClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8599,7 +8546,7 @@ func (x *ClusterVersionRequest) String() string {
 func (*ClusterVersionRequest) ProtoMessage() {}
 
 func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8612,7 +8559,7 @@ func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*ClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 type ClusterVersionResponse struct {
@@ -8635,7 +8582,7 @@ type ClusterVersionResponse struct {
 
 func (x *ClusterVersionResponse) Reset() {
 	*x = ClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8647,7 +8594,7 @@ func (x *ClusterVersionResponse) String() string {
 func (*ClusterVersionResponse) ProtoMessage() {}
 
 func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8660,7 +8607,7 @@ func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*ClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ClusterVersionResponse) GetCluster() uint32 {
@@ -8717,7 +8664,7 @@ type SetClusterVersionRequest struct {
 
 func (x *SetClusterVersionRequest) Reset() {
 	*x = SetClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8729,7 +8676,7 @@ func (x *SetClusterVersionRequest) String() string {
 func (*SetClusterVersionRequest) ProtoMessage() {}
 
 func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8742,7 +8689,7 @@ func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *SetClusterVersionRequest) GetFinalize() bool {
@@ -8768,7 +8715,7 @@ type SetClusterVersionResponse struct {
 
 func (x *SetClusterVersionResponse) Reset() {
 	*x = SetClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8780,7 +8727,7 @@ func (x *SetClusterVersionResponse) String() string {
 func (*SetClusterVersionResponse) ProtoMessage() {}
 
 func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8793,7 +8740,7 @@ func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *SetClusterVersionResponse) GetState() *ClusterVersionResponse {
@@ -8813,7 +8760,7 @@ type EncryptionRequest struct {
 
 func (x *EncryptionRequest) Reset() {
 	*x = EncryptionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8825,7 +8772,7 @@ func (x *EncryptionRequest) String() string {
 func (*EncryptionRequest) ProtoMessage() {}
 
 func (x *EncryptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8838,7 +8785,7 @@ func (x *EncryptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncryptionRequest.ProtoReflect.Descriptor instead.
 func (*EncryptionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *EncryptionRequest) GetNodeId() uint64 {
@@ -8878,7 +8825,7 @@ type EncryptionResponse struct {
 
 func (x *EncryptionResponse) Reset() {
 	*x = EncryptionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8890,7 +8837,7 @@ func (x *EncryptionResponse) String() string {
 func (*EncryptionResponse) ProtoMessage() {}
 
 func (x *EncryptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8903,7 +8850,7 @@ func (x *EncryptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncryptionResponse.ProtoReflect.Descriptor instead.
 func (*EncryptionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *EncryptionResponse) GetNodeId() uint64 {
@@ -8996,7 +8943,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9008,7 +8955,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[125]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9021,7 +8968,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *KeyUse) GetKey() string {
@@ -9057,7 +9004,7 @@ type ReclaimRequest struct {
 
 func (x *ReclaimRequest) Reset() {
 	*x = ReclaimRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9069,7 +9016,7 @@ func (x *ReclaimRequest) String() string {
 func (*ReclaimRequest) ProtoMessage() {}
 
 func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[126]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9082,7 +9029,7 @@ func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimRequest.ProtoReflect.Descriptor instead.
 func (*ReclaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *ReclaimRequest) GetNodeId() uint64 {
@@ -9120,7 +9067,7 @@ type ReclaimResponse struct {
 
 func (x *ReclaimResponse) Reset() {
 	*x = ReclaimResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9132,7 +9079,7 @@ func (x *ReclaimResponse) String() string {
 func (*ReclaimResponse) ProtoMessage() {}
 
 func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[127]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9145,7 +9092,7 @@ func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimResponse.ProtoReflect.Descriptor instead.
 func (*ReclaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *ReclaimResponse) GetNodeId() uint64 {
@@ -9214,7 +9161,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9226,7 +9173,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[128]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9239,7 +9186,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *DiagnoseRequest) GetNodeId() uint64 {
@@ -9268,7 +9215,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9280,7 +9227,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[129]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9293,7 +9240,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *DiagnoseResponse) GetStatus() *NodeStatusResponse {
@@ -9367,7 +9314,7 @@ type DiskStats struct {
 
 func (x *DiskStats) Reset() {
 	*x = DiskStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9379,7 +9326,7 @@ func (x *DiskStats) String() string {
 func (*DiskStats) ProtoMessage() {}
 
 func (x *DiskStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[130]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9392,7 +9339,7 @@ func (x *DiskStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStats.ProtoReflect.Descriptor instead.
 func (*DiskStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *DiskStats) GetSyncMicros() []uint64 {
@@ -9467,7 +9414,7 @@ type SystemStats struct {
 
 func (x *SystemStats) Reset() {
 	*x = SystemStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9479,7 +9426,7 @@ func (x *SystemStats) String() string {
 func (*SystemStats) ProtoMessage() {}
 
 func (x *SystemStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[131]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9492,7 +9439,7 @@ func (x *SystemStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SystemStats.ProtoReflect.Descriptor instead.
 func (*SystemStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *SystemStats) GetOpenFiles() uint64 {
@@ -9582,7 +9529,7 @@ type PeerProbe struct {
 
 func (x *PeerProbe) Reset() {
 	*x = PeerProbe{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[132]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9594,7 +9541,7 @@ func (x *PeerProbe) String() string {
 func (*PeerProbe) ProtoMessage() {}
 
 func (x *PeerProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[132]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9607,7 +9554,7 @@ func (x *PeerProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerProbe.ProtoReflect.Descriptor instead.
 func (*PeerProbe) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *PeerProbe) GetNodeId() uint64 {
@@ -9655,7 +9602,7 @@ type DebugInfoRequest struct {
 
 func (x *DebugInfoRequest) Reset() {
 	*x = DebugInfoRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[133]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9667,7 +9614,7 @@ func (x *DebugInfoRequest) String() string {
 func (*DebugInfoRequest) ProtoMessage() {}
 
 func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[133]
+	mi := &file_shardd_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9680,7 +9627,7 @@ func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoRequest.ProtoReflect.Descriptor instead.
 func (*DebugInfoRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *DebugInfoRequest) GetNodeId() uint64 {
@@ -9704,7 +9651,7 @@ type DebugInfoResponse struct {
 
 func (x *DebugInfoResponse) Reset() {
 	*x = DebugInfoResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[134]
+	mi := &file_shardd_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9716,7 +9663,7 @@ func (x *DebugInfoResponse) String() string {
 func (*DebugInfoResponse) ProtoMessage() {}
 
 func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[134]
+	mi := &file_shardd_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9729,7 +9676,7 @@ func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoResponse.ProtoReflect.Descriptor instead.
 func (*DebugInfoResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *DebugInfoResponse) GetMetrics() []byte {
@@ -9769,7 +9716,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[135]
+	mi := &file_shardd_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9781,7 +9728,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[135]
+	mi := &file_shardd_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9794,7 +9741,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *ListLocksRequest) GetShardId() uint64 {
@@ -9839,7 +9786,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[136]
+	mi := &file_shardd_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9851,7 +9798,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[136]
+	mi := &file_shardd_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9864,7 +9811,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{136}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *ListLocksResponse) GetLocks() []*Lock {
@@ -9915,7 +9862,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[137]
+	mi := &file_shardd_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9927,7 +9874,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[137]
+	mi := &file_shardd_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9940,7 +9887,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{137}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *Lock) GetShardId() uint64 {
@@ -10033,7 +9980,7 @@ type LockedKeys struct {
 
 func (x *LockedKeys) Reset() {
 	*x = LockedKeys{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[138]
+	mi := &file_shardd_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10045,7 +9992,7 @@ func (x *LockedKeys) String() string {
 func (*LockedKeys) ProtoMessage() {}
 
 func (x *LockedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[138]
+	mi := &file_shardd_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10058,7 +10005,7 @@ func (x *LockedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockedKeys.ProtoReflect.Descriptor instead.
 func (*LockedKeys) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{138}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *LockedKeys) GetStart() []byte {
@@ -10328,18 +10275,14 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\vown_replica\x18\x05 \x01(\bR\n" +
 	"ownReplica\x12\x19\n" +
 	"\bshard_id\x18\x06 \x01(\x04R\ashardIdB\x10\n" +
-	"\x0e_known_members\"\x85\x03\n" +
+	"\x0e_known_members\"\x82\x02\n" +
 	"\x0eLookupResponse\x12(\n" +
 	"\x06routes\x18\x01 \x03(\v2\x10.shardd.v1.RouteR\x06routes\x12F\n" +
-	"\taddresses\x18\x02 \x03(\v2(.shardd.v1.LookupResponse.AddressesEntryR\taddresses\x12=\n" +
-	"\x06labels\x18\x03 \x03(\v2%.shardd.v1.LookupResponse.LabelsEntryR\x06labels\x122\n" +
+	"\taddresses\x18\x02 \x03(\v2(.shardd.v1.LookupResponse.AddressesEntryR\taddresses\x122\n" +
 	"\amembers\x18\x04 \x01(\v2\x18.shardd.v1.MemberChangesR\amembers\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aP\n" +
-	"\vLabelsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\x04R\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.shardd.v1.NodeLabelsR\x05value:\x028\x01\"f\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x03\x10\x04R\x06labels\"f\n" +
 	"\rMemberChanges\x12\x14\n" +
 	"\x05whole\x18\x01 \x01(\bR\x05whole\x12+\n" +
 	"\achanged\x18\x02 \x03(\v2\x11.shardd.v1.MemberR\achanged\x12\x12\n" +
@@ -10354,12 +10297,6 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\tetcd_port\x18\a \x01(\fR\betcdPort\x12\x12\n" +
 	"\x04down\x18\b \x01(\bR\x04down\x12\x19\n" +
 	"\bissued_s\x18\t \x01(\x04R\aissuedS\x1a9\n" +
-	"\vLabelsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x82\x01\n" +
-	"\n" +
-	"NodeLabels\x129\n" +
-	"\x06labels\x18\x01 \x03(\v2!.shardd.v1.NodeLabels.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"?\n" +
@@ -11010,7 +10947,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 147)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 144)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -11044,124 +10981,121 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*LookupResponse)(nil),            // 29: shardd.v1.LookupResponse
 	(*MemberChanges)(nil),             // 30: shardd.v1.MemberChanges
 	(*Member)(nil),                    // 31: shardd.v1.Member
-	(*NodeLabels)(nil),                // 32: shardd.v1.NodeLabels
-	(*Route)(nil),                     // 33: shardd.v1.Route
-	(*JobSpec)(nil),                   // 34: shardd.v1.JobSpec
-	(*JobStep)(nil),                   // 35: shardd.v1.JobStep
-	(*Job)(nil),                       // 36: shardd.v1.Job
-	(*StartJobRequest)(nil),           // 37: shardd.v1.StartJobRequest
-	(*StartJobResponse)(nil),          // 38: shardd.v1.StartJobResponse
-	(*ListJobsRequest)(nil),           // 39: shardd.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),          // 40: shardd.v1.ListJobsResponse
-	(*GetJobRequest)(nil),             // 41: shardd.v1.GetJobRequest
-	(*GetJobResponse)(nil),            // 42: shardd.v1.GetJobResponse
-	(*CancelJobRequest)(nil),          // 43: shardd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),         // 44: shardd.v1.CancelJobResponse
-	(*UndrainRequest)(nil),            // 45: shardd.v1.UndrainRequest
-	(*UndrainResponse)(nil),           // 46: shardd.v1.UndrainResponse
-	(*SetSnapshotLimitsRequest)(nil),  // 47: shardd.v1.SetSnapshotLimitsRequest
-	(*SetSnapshotLimitsResponse)(nil), // 48: shardd.v1.SetSnapshotLimitsResponse
-	(*ListSnapshotsRequest)(nil),      // 49: shardd.v1.ListSnapshotsRequest
-	(*ListSnapshotsResponse)(nil),     // 50: shardd.v1.ListSnapshotsResponse
-	(*SnapshotProgress)(nil),          // 51: shardd.v1.SnapshotProgress
-	(*LatencyRequest)(nil),            // 52: shardd.v1.LatencyRequest
-	(*LatencyResponse)(nil),           // 53: shardd.v1.LatencyResponse
-	(*BackgroundYield)(nil),           // 54: shardd.v1.BackgroundYield
-	(*StageLatency)(nil),              // 55: shardd.v1.StageLatency
-	(*RequestHistoryRequest)(nil),     // 56: shardd.v1.RequestHistoryRequest
-	(*RequestHistoryResponse)(nil),    // 57: shardd.v1.RequestHistoryResponse
-	(*RequestInterval)(nil),           // 58: shardd.v1.RequestInterval
-	(*RequestCounts)(nil),             // 59: shardd.v1.RequestCounts
-	(*ListEventsRequest)(nil),         // 60: shardd.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),        // 61: shardd.v1.ListEventsResponse
-	(*ClusterEvent)(nil),              // 62: shardd.v1.ClusterEvent
-	(*LivenessRequest)(nil),           // 63: shardd.v1.LivenessRequest
-	(*LivenessResponse)(nil),          // 64: shardd.v1.LivenessResponse
-	(*PeerLiveness)(nil),              // 65: shardd.v1.PeerLiveness
-	(*Support)(nil),                   // 66: shardd.v1.Support
-	(*WhyRequest)(nil),                // 67: shardd.v1.WhyRequest
-	(*Decision)(nil),                  // 68: shardd.v1.Decision
-	(*Candidate)(nil),                 // 69: shardd.v1.Candidate
-	(*WhyResponse)(nil),               // 70: shardd.v1.WhyResponse
-	(*BalanceStatusRequest)(nil),      // 71: shardd.v1.BalanceStatusRequest
-	(*Operator)(nil),                  // 72: shardd.v1.Operator
-	(*BalanceStatusResponse)(nil),     // 73: shardd.v1.BalanceStatusResponse
-	(*Count)(nil),                     // 74: shardd.v1.Count
-	(*BalanceLimits)(nil),             // 75: shardd.v1.BalanceLimits
-	(*SetBalanceRequest)(nil),         // 76: shardd.v1.SetBalanceRequest
-	(*SetBalanceResponse)(nil),        // 77: shardd.v1.SetBalanceResponse
-	(*SimulateRequest)(nil),           // 78: shardd.v1.SimulateRequest
-	(*SimulatedMove)(nil),             // 79: shardd.v1.SimulatedMove
-	(*SimulatedNode)(nil),             // 80: shardd.v1.SimulatedNode
-	(*SimulateResponse)(nil),          // 81: shardd.v1.SimulateResponse
-	(*GetZonesRequest)(nil),           // 82: shardd.v1.GetZonesRequest
-	(*GetZonesResponse)(nil),          // 83: shardd.v1.GetZonesResponse
-	(*ApplyZonesRequest)(nil),         // 84: shardd.v1.ApplyZonesRequest
-	(*ApplyZonesResponse)(nil),        // 85: shardd.v1.ApplyZonesResponse
-	(*ExplainZonesRequest)(nil),       // 86: shardd.v1.ExplainZonesRequest
-	(*ExplainedReplica)(nil),          // 87: shardd.v1.ExplainedReplica
-	(*ExplainZonesResponse)(nil),      // 88: shardd.v1.ExplainZonesResponse
-	(*GetAccessRequest)(nil),          // 89: shardd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),         // 90: shardd.v1.GetAccessResponse
-	(*ApplyAccessRequest)(nil),        // 91: shardd.v1.ApplyAccessRequest
-	(*ApplyAccessResponse)(nil),       // 92: shardd.v1.ApplyAccessResponse
-	(*ExplainAccessRequest)(nil),      // 93: shardd.v1.ExplainAccessRequest
-	(*AccessGrant)(nil),               // 94: shardd.v1.AccessGrant
-	(*ExplainAccessResponse)(nil),     // 95: shardd.v1.ExplainAccessResponse
-	(*AccessUsageRequest)(nil),        // 96: shardd.v1.AccessUsageRequest
-	(*AccessUsageResponse)(nil),       // 97: shardd.v1.AccessUsageResponse
-	(*CallerUsage)(nil),               // 98: shardd.v1.CallerUsage
-	(*LimitUsage)(nil),                // 99: shardd.v1.LimitUsage
-	(*ShardLogRequest)(nil),           // 100: shardd.v1.ShardLogRequest
-	(*ShardEvent)(nil),                // 101: shardd.v1.ShardEvent
-	(*ShardLogResponse)(nil),          // 102: shardd.v1.ShardLogResponse
-	(*TopRequest)(nil),                // 103: shardd.v1.TopRequest
-	(*TopResponse)(nil),               // 104: shardd.v1.TopResponse
-	(*HotKeysRequest)(nil),            // 105: shardd.v1.HotKeysRequest
-	(*HotKey)(nil),                    // 106: shardd.v1.HotKey
-	(*HotKeysResponse)(nil),           // 107: shardd.v1.HotKeysResponse
-	(*HotMapRequest)(nil),             // 108: shardd.v1.HotMapRequest
-	(*HotMapResponse)(nil),            // 109: shardd.v1.HotMapResponse
-	(*DecommissionNodeRequest)(nil),   // 110: shardd.v1.DecommissionNodeRequest
-	(*DecommissionNodeResponse)(nil),  // 111: shardd.v1.DecommissionNodeResponse
-	(*RecommissionNodeRequest)(nil),   // 112: shardd.v1.RecommissionNodeRequest
-	(*RecommissionNodeResponse)(nil),  // 113: shardd.v1.RecommissionNodeResponse
-	(*RemoveNodeRequest)(nil),         // 114: shardd.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 115: shardd.v1.RemoveNodeResponse
-	(*RecoverQuorumRequest)(nil),      // 116: shardd.v1.RecoverQuorumRequest
-	(*RecoverShard)(nil),              // 117: shardd.v1.RecoverShard
-	(*RecoverQuorumResponse)(nil),     // 118: shardd.v1.RecoverQuorumResponse
-	(*ClusterVersionRequest)(nil),     // 119: shardd.v1.ClusterVersionRequest
-	(*ClusterVersionResponse)(nil),    // 120: shardd.v1.ClusterVersionResponse
-	(*SetClusterVersionRequest)(nil),  // 121: shardd.v1.SetClusterVersionRequest
-	(*SetClusterVersionResponse)(nil), // 122: shardd.v1.SetClusterVersionResponse
-	(*EncryptionRequest)(nil),         // 123: shardd.v1.EncryptionRequest
-	(*EncryptionResponse)(nil),        // 124: shardd.v1.EncryptionResponse
-	(*KeyUse)(nil),                    // 125: shardd.v1.KeyUse
-	(*ReclaimRequest)(nil),            // 126: shardd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),           // 127: shardd.v1.ReclaimResponse
-	(*DiagnoseRequest)(nil),           // 128: shardd.v1.DiagnoseRequest
-	(*DiagnoseResponse)(nil),          // 129: shardd.v1.DiagnoseResponse
-	(*DiskStats)(nil),                 // 130: shardd.v1.DiskStats
-	(*SystemStats)(nil),               // 131: shardd.v1.SystemStats
-	(*PeerProbe)(nil),                 // 132: shardd.v1.PeerProbe
-	(*DebugInfoRequest)(nil),          // 133: shardd.v1.DebugInfoRequest
-	(*DebugInfoResponse)(nil),         // 134: shardd.v1.DebugInfoResponse
-	(*ListLocksRequest)(nil),          // 135: shardd.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 136: shardd.v1.ListLocksResponse
-	(*Lock)(nil),                      // 137: shardd.v1.Lock
-	(*LockedKeys)(nil),                // 138: shardd.v1.LockedKeys
-	nil,                               // 139: shardd.v1.NodeStatusResponse.LabelsEntry
-	nil,                               // 140: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 141: shardd.v1.HealthResponse.PeersEntry
-	nil,                               // 142: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 143: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 144: shardd.v1.Member.LabelsEntry
-	nil,                               // 145: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 146: shardd.v1.DiagnoseResponse.SettingsEntry
+	(*Route)(nil),                     // 32: shardd.v1.Route
+	(*JobSpec)(nil),                   // 33: shardd.v1.JobSpec
+	(*JobStep)(nil),                   // 34: shardd.v1.JobStep
+	(*Job)(nil),                       // 35: shardd.v1.Job
+	(*StartJobRequest)(nil),           // 36: shardd.v1.StartJobRequest
+	(*StartJobResponse)(nil),          // 37: shardd.v1.StartJobResponse
+	(*ListJobsRequest)(nil),           // 38: shardd.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),          // 39: shardd.v1.ListJobsResponse
+	(*GetJobRequest)(nil),             // 40: shardd.v1.GetJobRequest
+	(*GetJobResponse)(nil),            // 41: shardd.v1.GetJobResponse
+	(*CancelJobRequest)(nil),          // 42: shardd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),         // 43: shardd.v1.CancelJobResponse
+	(*UndrainRequest)(nil),            // 44: shardd.v1.UndrainRequest
+	(*UndrainResponse)(nil),           // 45: shardd.v1.UndrainResponse
+	(*SetSnapshotLimitsRequest)(nil),  // 46: shardd.v1.SetSnapshotLimitsRequest
+	(*SetSnapshotLimitsResponse)(nil), // 47: shardd.v1.SetSnapshotLimitsResponse
+	(*ListSnapshotsRequest)(nil),      // 48: shardd.v1.ListSnapshotsRequest
+	(*ListSnapshotsResponse)(nil),     // 49: shardd.v1.ListSnapshotsResponse
+	(*SnapshotProgress)(nil),          // 50: shardd.v1.SnapshotProgress
+	(*LatencyRequest)(nil),            // 51: shardd.v1.LatencyRequest
+	(*LatencyResponse)(nil),           // 52: shardd.v1.LatencyResponse
+	(*BackgroundYield)(nil),           // 53: shardd.v1.BackgroundYield
+	(*StageLatency)(nil),              // 54: shardd.v1.StageLatency
+	(*RequestHistoryRequest)(nil),     // 55: shardd.v1.RequestHistoryRequest
+	(*RequestHistoryResponse)(nil),    // 56: shardd.v1.RequestHistoryResponse
+	(*RequestInterval)(nil),           // 57: shardd.v1.RequestInterval
+	(*RequestCounts)(nil),             // 58: shardd.v1.RequestCounts
+	(*ListEventsRequest)(nil),         // 59: shardd.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),        // 60: shardd.v1.ListEventsResponse
+	(*ClusterEvent)(nil),              // 61: shardd.v1.ClusterEvent
+	(*LivenessRequest)(nil),           // 62: shardd.v1.LivenessRequest
+	(*LivenessResponse)(nil),          // 63: shardd.v1.LivenessResponse
+	(*PeerLiveness)(nil),              // 64: shardd.v1.PeerLiveness
+	(*Support)(nil),                   // 65: shardd.v1.Support
+	(*WhyRequest)(nil),                // 66: shardd.v1.WhyRequest
+	(*Decision)(nil),                  // 67: shardd.v1.Decision
+	(*Candidate)(nil),                 // 68: shardd.v1.Candidate
+	(*WhyResponse)(nil),               // 69: shardd.v1.WhyResponse
+	(*BalanceStatusRequest)(nil),      // 70: shardd.v1.BalanceStatusRequest
+	(*Operator)(nil),                  // 71: shardd.v1.Operator
+	(*BalanceStatusResponse)(nil),     // 72: shardd.v1.BalanceStatusResponse
+	(*Count)(nil),                     // 73: shardd.v1.Count
+	(*BalanceLimits)(nil),             // 74: shardd.v1.BalanceLimits
+	(*SetBalanceRequest)(nil),         // 75: shardd.v1.SetBalanceRequest
+	(*SetBalanceResponse)(nil),        // 76: shardd.v1.SetBalanceResponse
+	(*SimulateRequest)(nil),           // 77: shardd.v1.SimulateRequest
+	(*SimulatedMove)(nil),             // 78: shardd.v1.SimulatedMove
+	(*SimulatedNode)(nil),             // 79: shardd.v1.SimulatedNode
+	(*SimulateResponse)(nil),          // 80: shardd.v1.SimulateResponse
+	(*GetZonesRequest)(nil),           // 81: shardd.v1.GetZonesRequest
+	(*GetZonesResponse)(nil),          // 82: shardd.v1.GetZonesResponse
+	(*ApplyZonesRequest)(nil),         // 83: shardd.v1.ApplyZonesRequest
+	(*ApplyZonesResponse)(nil),        // 84: shardd.v1.ApplyZonesResponse
+	(*ExplainZonesRequest)(nil),       // 85: shardd.v1.ExplainZonesRequest
+	(*ExplainedReplica)(nil),          // 86: shardd.v1.ExplainedReplica
+	(*ExplainZonesResponse)(nil),      // 87: shardd.v1.ExplainZonesResponse
+	(*GetAccessRequest)(nil),          // 88: shardd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),         // 89: shardd.v1.GetAccessResponse
+	(*ApplyAccessRequest)(nil),        // 90: shardd.v1.ApplyAccessRequest
+	(*ApplyAccessResponse)(nil),       // 91: shardd.v1.ApplyAccessResponse
+	(*ExplainAccessRequest)(nil),      // 92: shardd.v1.ExplainAccessRequest
+	(*AccessGrant)(nil),               // 93: shardd.v1.AccessGrant
+	(*ExplainAccessResponse)(nil),     // 94: shardd.v1.ExplainAccessResponse
+	(*AccessUsageRequest)(nil),        // 95: shardd.v1.AccessUsageRequest
+	(*AccessUsageResponse)(nil),       // 96: shardd.v1.AccessUsageResponse
+	(*CallerUsage)(nil),               // 97: shardd.v1.CallerUsage
+	(*LimitUsage)(nil),                // 98: shardd.v1.LimitUsage
+	(*ShardLogRequest)(nil),           // 99: shardd.v1.ShardLogRequest
+	(*ShardEvent)(nil),                // 100: shardd.v1.ShardEvent
+	(*ShardLogResponse)(nil),          // 101: shardd.v1.ShardLogResponse
+	(*TopRequest)(nil),                // 102: shardd.v1.TopRequest
+	(*TopResponse)(nil),               // 103: shardd.v1.TopResponse
+	(*HotKeysRequest)(nil),            // 104: shardd.v1.HotKeysRequest
+	(*HotKey)(nil),                    // 105: shardd.v1.HotKey
+	(*HotKeysResponse)(nil),           // 106: shardd.v1.HotKeysResponse
+	(*HotMapRequest)(nil),             // 107: shardd.v1.HotMapRequest
+	(*HotMapResponse)(nil),            // 108: shardd.v1.HotMapResponse
+	(*DecommissionNodeRequest)(nil),   // 109: shardd.v1.DecommissionNodeRequest
+	(*DecommissionNodeResponse)(nil),  // 110: shardd.v1.DecommissionNodeResponse
+	(*RecommissionNodeRequest)(nil),   // 111: shardd.v1.RecommissionNodeRequest
+	(*RecommissionNodeResponse)(nil),  // 112: shardd.v1.RecommissionNodeResponse
+	(*RemoveNodeRequest)(nil),         // 113: shardd.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 114: shardd.v1.RemoveNodeResponse
+	(*RecoverQuorumRequest)(nil),      // 115: shardd.v1.RecoverQuorumRequest
+	(*RecoverShard)(nil),              // 116: shardd.v1.RecoverShard
+	(*RecoverQuorumResponse)(nil),     // 117: shardd.v1.RecoverQuorumResponse
+	(*ClusterVersionRequest)(nil),     // 118: shardd.v1.ClusterVersionRequest
+	(*ClusterVersionResponse)(nil),    // 119: shardd.v1.ClusterVersionResponse
+	(*SetClusterVersionRequest)(nil),  // 120: shardd.v1.SetClusterVersionRequest
+	(*SetClusterVersionResponse)(nil), // 121: shardd.v1.SetClusterVersionResponse
+	(*EncryptionRequest)(nil),         // 122: shardd.v1.EncryptionRequest
+	(*EncryptionResponse)(nil),        // 123: shardd.v1.EncryptionResponse
+	(*KeyUse)(nil),                    // 124: shardd.v1.KeyUse
+	(*ReclaimRequest)(nil),            // 125: shardd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),           // 126: shardd.v1.ReclaimResponse
+	(*DiagnoseRequest)(nil),           // 127: shardd.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),          // 128: shardd.v1.DiagnoseResponse
+	(*DiskStats)(nil),                 // 129: shardd.v1.DiskStats
+	(*SystemStats)(nil),               // 130: shardd.v1.SystemStats
+	(*PeerProbe)(nil),                 // 131: shardd.v1.PeerProbe
+	(*DebugInfoRequest)(nil),          // 132: shardd.v1.DebugInfoRequest
+	(*DebugInfoResponse)(nil),         // 133: shardd.v1.DebugInfoResponse
+	(*ListLocksRequest)(nil),          // 134: shardd.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 135: shardd.v1.ListLocksResponse
+	(*Lock)(nil),                      // 136: shardd.v1.Lock
+	(*LockedKeys)(nil),                // 137: shardd.v1.LockedKeys
+	nil,                               // 138: shardd.v1.NodeStatusResponse.LabelsEntry
+	nil,                               // 139: shardd.v1.NodeInfo.LabelsEntry
+	nil,                               // 140: shardd.v1.HealthResponse.PeersEntry
+	nil,                               // 141: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 142: shardd.v1.Member.LabelsEntry
+	nil,                               // 143: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
-	139, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
+	138, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
 	0,   // 1: shardd.v1.NodeStatusResponse.versions:type_name -> shardd.v1.Versions
 	1,   // 2: shardd.v1.NodeStatusResponse.tls:type_name -> shardd.v1.TLS
 	11,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
@@ -11170,7 +11104,7 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	11,  // 6: shardd.v1.ClusterStatusResponse.retired_nodes:type_name -> shardd.v1.NodeInfo
 	11,  // 7: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
 	11,  // 8: shardd.v1.ListNodesResponse.retired_nodes:type_name -> shardd.v1.NodeInfo
-	140, // 9: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	139, // 9: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
 	12,  // 10: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
 	0,   // 11: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
 	1,   // 12: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
@@ -11182,165 +11116,162 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	22,  // 18: shardd.v1.ReplicaStatus.progress:type_name -> shardd.v1.FollowerProgress
 	26,  // 19: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
 	26,  // 20: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
-	141, // 21: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
-	33,  // 22: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	142, // 23: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	143, // 24: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	30,  // 25: shardd.v1.LookupResponse.members:type_name -> shardd.v1.MemberChanges
-	31,  // 26: shardd.v1.MemberChanges.changed:type_name -> shardd.v1.Member
-	144, // 27: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
-	145, // 28: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
-	34,  // 29: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
-	35,  // 30: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
-	34,  // 31: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
-	36,  // 32: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
-	36,  // 33: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
-	36,  // 34: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
-	36,  // 35: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
-	51,  // 36: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	55,  // 37: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
-	54,  // 38: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
-	58,  // 39: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
-	59,  // 40: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
-	59,  // 41: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
-	62,  // 42: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
-	65,  // 43: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
-	66,  // 44: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
-	66,  // 45: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
-	69,  // 46: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
-	68,  // 47: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
-	68,  // 48: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
-	72,  // 49: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
-	72,  // 50: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
-	75,  // 51: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
-	74,  // 52: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
-	75,  // 53: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
-	75,  // 54: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
-	79,  // 55: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
-	80,  // 56: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
-	87,  // 57: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
-	69,  // 58: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
-	94,  // 59: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
-	98,  // 60: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
-	99,  // 61: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
-	101, // 62: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
-	11,  // 63: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
-	16,  // 64: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
-	12,  // 65: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
-	106, // 66: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
-	36,  // 67: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
-	117, // 68: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
-	120, // 69: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	125, // 70: shardd.v1.EncryptionResponse.uses:type_name -> shardd.v1.KeyUse
-	5,   // 71: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	130, // 72: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	131, // 73: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	132, // 74: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	146, // 75: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	26,  // 76: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	124, // 77: shardd.v1.DiagnoseResponse.encryption:type_name -> shardd.v1.EncryptionResponse
-	137, // 78: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	138, // 79: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	32,  // 80: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 81: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 82: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 83: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	9,   // 84: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	13,  // 85: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	19,  // 86: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	23,  // 87: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	17,  // 88: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	25,  // 89: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	37,  // 90: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	39,  // 91: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	41,  // 92: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	43,  // 93: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	45,  // 94: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	47,  // 95: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	49,  // 96: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	126, // 97: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	123, // 98: shardd.v1.AdminService.Encryption:input_type -> shardd.v1.EncryptionRequest
-	63,  // 99: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	52,  // 100: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	56,  // 101: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
-	60,  // 102: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
-	67,  // 103: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	71,  // 104: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	76,  // 105: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	78,  // 106: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	82,  // 107: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	84,  // 108: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	86,  // 109: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	89,  // 110: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	91,  // 111: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	93,  // 112: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	96,  // 113: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	100, // 114: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	103, // 115: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	105, // 116: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	108, // 117: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	110, // 118: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	112, // 119: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	114, // 120: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	116, // 121: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	119, // 122: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	121, // 123: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	128, // 124: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	133, // 125: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	135, // 126: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	28,  // 127: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 128: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 129: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 130: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	10,  // 131: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	14,  // 132: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	20,  // 133: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	24,  // 134: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	18,  // 135: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	27,  // 136: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	38,  // 137: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	40,  // 138: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	42,  // 139: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	44,  // 140: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	46,  // 141: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	48,  // 142: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	50,  // 143: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	127, // 144: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	124, // 145: shardd.v1.AdminService.Encryption:output_type -> shardd.v1.EncryptionResponse
-	64,  // 146: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	53,  // 147: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	57,  // 148: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
-	61,  // 149: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
-	70,  // 150: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	73,  // 151: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	77,  // 152: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	81,  // 153: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	83,  // 154: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	85,  // 155: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	88,  // 156: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	90,  // 157: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	92,  // 158: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	95,  // 159: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	97,  // 160: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	102, // 161: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	104, // 162: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	107, // 163: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	109, // 164: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	111, // 165: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	113, // 166: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	115, // 167: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	118, // 168: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	120, // 169: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	122, // 170: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	129, // 171: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	134, // 172: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	136, // 173: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	29,  // 174: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	128, // [128:175] is the sub-list for method output_type
-	81,  // [81:128] is the sub-list for method input_type
-	81,  // [81:81] is the sub-list for extension type_name
-	81,  // [81:81] is the sub-list for extension extendee
-	0,   // [0:81] is the sub-list for field type_name
+	140, // 21: shardd.v1.HealthResponse.peers:type_name -> shardd.v1.HealthResponse.PeersEntry
+	32,  // 22: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
+	141, // 23: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	30,  // 24: shardd.v1.LookupResponse.members:type_name -> shardd.v1.MemberChanges
+	31,  // 25: shardd.v1.MemberChanges.changed:type_name -> shardd.v1.Member
+	142, // 26: shardd.v1.Member.labels:type_name -> shardd.v1.Member.LabelsEntry
+	33,  // 27: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
+	34,  // 28: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
+	33,  // 29: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
+	35,  // 30: shardd.v1.StartJobResponse.job:type_name -> shardd.v1.Job
+	35,  // 31: shardd.v1.ListJobsResponse.jobs:type_name -> shardd.v1.Job
+	35,  // 32: shardd.v1.GetJobResponse.job:type_name -> shardd.v1.Job
+	35,  // 33: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
+	50,  // 34: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	54,  // 35: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
+	53,  // 36: shardd.v1.LatencyResponse.yields:type_name -> shardd.v1.BackgroundYield
+	57,  // 37: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
+	58,  // 38: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
+	58,  // 39: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
+	61,  // 40: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
+	64,  // 41: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
+	65,  // 42: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
+	65,  // 43: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
+	68,  // 44: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
+	67,  // 45: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
+	67,  // 46: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
+	71,  // 47: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
+	71,  // 48: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
+	74,  // 49: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
+	73,  // 50: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
+	74,  // 51: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
+	74,  // 52: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
+	78,  // 53: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
+	79,  // 54: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
+	86,  // 55: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
+	68,  // 56: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
+	93,  // 57: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
+	97,  // 58: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
+	98,  // 59: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
+	100, // 60: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
+	11,  // 61: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
+	16,  // 62: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
+	12,  // 63: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
+	105, // 64: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
+	35,  // 65: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
+	116, // 66: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
+	119, // 67: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
+	124, // 68: shardd.v1.EncryptionResponse.uses:type_name -> shardd.v1.KeyUse
+	5,   // 69: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	129, // 70: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	130, // 71: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	131, // 72: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	143, // 73: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	26,  // 74: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	123, // 75: shardd.v1.DiagnoseResponse.encryption:type_name -> shardd.v1.EncryptionResponse
+	136, // 76: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	137, // 77: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	2,   // 78: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 79: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 80: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	9,   // 81: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	13,  // 82: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	19,  // 83: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	23,  // 84: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	17,  // 85: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	25,  // 86: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	36,  // 87: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	38,  // 88: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	40,  // 89: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	42,  // 90: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	44,  // 91: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	46,  // 92: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	48,  // 93: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	125, // 94: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	122, // 95: shardd.v1.AdminService.Encryption:input_type -> shardd.v1.EncryptionRequest
+	62,  // 96: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	51,  // 97: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	55,  // 98: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	59,  // 99: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	66,  // 100: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	70,  // 101: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	75,  // 102: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	77,  // 103: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	81,  // 104: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	83,  // 105: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	85,  // 106: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	88,  // 107: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	90,  // 108: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	92,  // 109: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	95,  // 110: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	99,  // 111: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	102, // 112: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	104, // 113: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	107, // 114: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	109, // 115: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	111, // 116: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	113, // 117: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	115, // 118: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	118, // 119: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	120, // 120: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	127, // 121: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	132, // 122: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	134, // 123: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	28,  // 124: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 125: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 126: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 127: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	10,  // 128: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	14,  // 129: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	20,  // 130: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	24,  // 131: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	18,  // 132: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	27,  // 133: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	37,  // 134: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	39,  // 135: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	41,  // 136: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	43,  // 137: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	45,  // 138: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	47,  // 139: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	49,  // 140: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	126, // 141: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	123, // 142: shardd.v1.AdminService.Encryption:output_type -> shardd.v1.EncryptionResponse
+	63,  // 143: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	52,  // 144: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	56,  // 145: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	60,  // 146: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	69,  // 147: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	72,  // 148: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	76,  // 149: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	80,  // 150: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	82,  // 151: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	84,  // 152: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	87,  // 153: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	89,  // 154: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	91,  // 155: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	94,  // 156: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	96,  // 157: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	101, // 158: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	103, // 159: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	106, // 160: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	108, // 161: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	110, // 162: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	112, // 163: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	114, // 164: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	117, // 165: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	119, // 166: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	121, // 167: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	128, // 168: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	133, // 169: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	135, // 170: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	29,  // 171: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	125, // [125:172] is the sub-list for method output_type
+	78,  // [78:125] is the sub-list for method input_type
+	78,  // [78:78] is the sub-list for extension type_name
+	78,  // [78:78] is the sub-list for extension extendee
+	0,   // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
@@ -11350,23 +11281,23 @@ func file_shardd_v1_admin_proto_init() {
 	}
 	file_shardd_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[67].OneofWrappers = []any{
+	file_shardd_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[66].OneofWrappers = []any{
 		(*WhyRequest_ShardId)(nil),
 		(*WhyRequest_NodeId)(nil),
 		(*WhyRequest_OperatorId)(nil),
 	}
-	file_shardd_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[121].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[132].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[120].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[131].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   147,
+			NumMessages:   144,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

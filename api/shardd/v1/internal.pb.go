@@ -2303,8 +2303,9 @@ func (x *ReplicaReport) GetKeptAside() bool {
 }
 
 type ReportResponse struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	Addresses map[uint64]string      `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// With not_leader: the addresses of the nodes to ask instead.
+	Addresses map[uint64]string `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The receiver has no earlier report of this store: send a full one.
 	WantFull bool `protobuf:"varint,2,opt,name=want_full,json=wantFull,proto3" json:"want_full,omitempty"`
 	// Set if the receiver does not lead the meta shard; node id of the leader or 0.

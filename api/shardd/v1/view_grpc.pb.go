@@ -39,7 +39,6 @@ const (
 //   - NOT_FOUND: the view is lost. Open another one.
 //   - OUT_OF_RANGE: keys are outside the view.
 //   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
-//   - FAILED_PRECONDITION: the cluster is at version 1.
 //   - UNAVAILABLE: retry, possibly on another node.
 //   - INVALID_ARGUMENT and PERMISSION_DENIED.
 type ViewServiceClient interface {
@@ -137,7 +136,6 @@ func (c *viewServiceClient) ListViews(ctx context.Context, in *ListViewsRequest,
 //   - NOT_FOUND: the view is lost. Open another one.
 //   - OUT_OF_RANGE: keys are outside the view.
 //   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
-//   - FAILED_PRECONDITION: the cluster is at version 1.
 //   - UNAVAILABLE: retry, possibly on another node.
 //   - INVALID_ARGUMENT and PERMISSION_DENIED.
 type ViewServiceServer interface {

@@ -38,7 +38,6 @@ type WatchServiceClient interface {
 	//   - UNAVAILABLE: resume on another node.
 	//   - OUT_OF_RANGE: no node has the next changes. Start again by reading the current rows.
 	//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
-	//   - FAILED_PRECONDITION: the cluster is at version 1.
 	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// Changes is a durable feed. It reads the changes of a range from the archive of the continuous backup, in order for each
@@ -128,7 +127,6 @@ type WatchServiceServer interface {
 	//   - UNAVAILABLE: resume on another node.
 	//   - OUT_OF_RANGE: no node has the next changes. Start again by reading the current rows.
 	//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
-	//   - FAILED_PRECONDITION: the cluster is at version 1.
 	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// Changes is a durable feed. It reads the changes of a range from the archive of the continuous backup, in order for each

@@ -71,7 +71,7 @@ const FormatMajor = pebble.FormatValueSeparation
 // database is corruption, because it may have held acknowledged data.
 //
 // Layout: "shardd store\n" | u8 version | u32 format | u8 state | u32 crc. The version is 2 while the directory may hold encrypted
-// files, so that releases which would take them for damage refuse it.
+// files.
 const (
 	MarkerName  = "STORE"
 	MarkerTemp  = "STORE.tmp"

@@ -30,7 +30,7 @@ import (
 //	            'x' uv length | bytes                   \  together the batch's change records (changes.go),
 //	            'v' uv length | uv position | u32 crc   /
 //	CHECKPOINT  twice, 4 KiB apart: u8 version | u32 block | u64 salt | u64 entries | u64 redo | u64 synced | u32 crc
-//	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros from a release that does not know them
+//	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros in a file of an early release
 //	            The version is 2 from the start of an encrypted store to its clean stop; see Replay.checkHeader.
 //
 // The tag is the frame's position plus a salt that is chosen at each start. So neither the old content of a reused file nor a

@@ -209,10 +209,10 @@ func (s RouteService) Lookup(ctx context.Context, req *pb.LookupRequest) (*pb.Lo
 		return nil, DirectoryStatus(err)
 	}
 	resp := &pb.LookupResponse{}
-	if list := rt.members(); req.KnownMembers != nil {
-		resp.Members = list.Since(*req.KnownMembers)
+	if req.KnownMembers != nil {
+		resp.Members = rt.members().Since(*req.KnownMembers)
 	} else {
-		resp.Addresses, resp.Labels = rt.cfg.Peers.Addresses(), rt.labels.all()
+		resp.Addresses = rt.cfg.Peers.Addresses()
 	}
 	for _, r := range routes {
 		resp.Routes = append(resp.Routes, &pb.Route{Descriptor_: r.Desc.Append(nil), Leader: uint64(r.Leader)})
@@ -319,14 +319,13 @@ func (rt *Routes) forwardLookup(ctx context.Context, to base.StoreID, attempts i
 	if err != nil {
 		return nil, err
 	}
-	changes := resp.Members
-	for _, m := range changes.Changed {
+	for _, m := range resp.Members.GetChanged() {
 		rt.cfg.Peers.LearnAddresses(map[uint64]string{m.NodeId: m.Address})
 		if len(m.Labels) > 0 { // the other node may not know them yet
 			rt.labels.set(base.StoreID(m.NodeId), m.Labels)
 		}
 	}
-	rt.heard.Apply(changes)
+	rt.heard.Apply(resp.Members)
 	out := make([]router.Route, 0, len(resp.Routes))
 	for _, r := range resp.Routes {
 		d, _, err := base.DecodeDescriptor(r.Descriptor_)
@@ -398,17 +397,4 @@ func (c *labelCache) get(id base.StoreID) map[string]string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.of[id]
-}
-
-// all returns the labels of every node that has any.
-func (c *labelCache) all() map[uint64]*pb.NodeLabels {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	out := make(map[uint64]*pb.NodeLabels, len(c.of))
-	for id, labels := range c.of {
-		if len(labels) > 0 {
-			out[uint64(id)] = &pb.NodeLabels{Labels: labels}
-		}
-	}
-	return out
 }

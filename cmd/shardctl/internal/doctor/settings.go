@@ -133,7 +133,7 @@ func differingSettings(c *Cluster) (out []Result) {
 			if err := s.Set(text); err != nil {
 				return text
 			}
-			return s.Value.String() // an older release may report 0 for the default
+			return s.Value.String() // one spelling for each value
 		})
 		if len(groups) == 1 && len(groups[0].nodes) > 1 {
 			compared++

@@ -91,7 +91,7 @@ type check struct {
 // Registry is empty. Once all checks are added, it is safe for concurrent use.
 type Registry struct{ checks []check }
 
-// Add registers a check. Scripts and alerts match on its name, so a released name never changes. run must not block.
+// Add registers a check. Scripts and alerts match on its name. run must not block.
 func (r *Registry) Add(name string, scope Scope, run func() Result) {
 	r.checks = append(r.checks, check{name, scope, run})
 }
