@@ -17,9 +17,10 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // fakeNode is a node in memory behind a real gRPC server: it speaks the frames and the look-up, and nothing else. It
@@ -43,7 +44,7 @@ type fakeNode struct {
 	rows    map[string]client.Value
 	version uint64
 	shards  []*base.Descriptor
-	streams map[*transport.Stream]chan struct{}
+	streams map[*rpc.Stream]chan struct{}
 }
 
 // network is a network in memory, on which one host runs the clients and the fake nodes of a test.
@@ -101,7 +102,7 @@ func startFakeOnTCP(t testing.TB, splits ...string) *fakeNode {
 }
 
 func serveFake(t testing.TB, lis net.Listener, splits []string) *fakeNode {
-	n := &fakeNode{rows: map[string]client.Value{}, streams: map[*transport.Stream]chan struct{}{},
+	n := &fakeNode{rows: map[string]client.Value{}, streams: map[*rpc.Stream]chan struct{}{},
 		muted: make(chan struct{}, 16)}
 	lo := base.UserStart()
 	for i := range len(splits) + 1 {
@@ -116,8 +117,8 @@ func serveFake(t testing.TB, lis net.Listener, splits []string) *fakeNode {
 		lo = hi
 	}
 	n.addr = lis.Addr().String()
-	n.server = grpc.NewServer(transport.ServerOptions()...)
-	transport.RegisterBatch(n.server, n.serve)
+	n.server = grpc.NewServer(rpcserver.Options()...)
+	rpcserver.RegisterBatch(n.server, n.serve)
 	sharddv1.RegisterRouteServiceServer(n.server, n)
 	served := make(chan error, 1)
 	go func() { served <- n.server.Serve(lis) }()
@@ -154,7 +155,7 @@ func (n *fakeNode) Lookup(_ context.Context, req *sharddv1.LookupRequest) (*shar
 }
 
 // serve answers one stream until it ends or the test breaks it.
-func (n *fakeNode) serve(class transport.Class, s *transport.Stream) error {
+func (n *fakeNode) serve(class rpc.Class, s *rpc.Stream) error {
 	broken := make(chan struct{})
 	n.mu.Lock()
 	n.streams[s] = broken
@@ -201,7 +202,7 @@ func (n *fakeNode) breakStreams() {
 }
 
 func (n *fakeNode) answer(frame []byte) []byte {
-	out := transport.GetBuffer(1 << 10)
+	out := rpc.GetBuffer(1 << 10)
 	var op wire.Op
 	for len(frame) > 0 {
 		_, rest, err := wire.DecodeOp(frame, &op)

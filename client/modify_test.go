@@ -19,9 +19,9 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
-	"github.com/shardd/shardd/transport"
 )
 
 // shiftedClock has its wall time set by a test.
@@ -39,7 +39,7 @@ func unaryClient(t *testing.T, c *clienttest.Cluster) pb.KVServiceClient {
 }
 
 func dialNode(t *testing.T, c *clienttest.Cluster) *grpc.ClientConn {
-	cc := succeeds(grpc.NewClient(c.Endpoints()[0], append(transport.DialOptions(), grpc.WithContextDialer(c.Dial))...))(t)
+	cc := succeeds(grpc.NewClient(c.Endpoints()[0], append(rpc.DialOptions(), grpc.WithContextDialer(c.Dial))...))(t)
 	t.Cleanup(func() { _ = cc.Close() })
 	return cc
 }

@@ -15,8 +15,8 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testcluster"
-	"github.com/shardd/shardd/transport"
 )
 
 func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
@@ -31,7 +31,7 @@ func TestEveryWayToAskForLowPriorityMakesWritesYield(t *testing.T) {
 			return open(header(ctx, "low"), d, cc, method, opts...)
 		})))
 		unary := func(node int, priority string) func() error {
-			cc, err := grpc.NewClient("passthrough:///"+c.Endpoints()[node], append(transport.DialOptions(), grpc.WithContextDialer(c.Dial))...)
+			cc, err := grpc.NewClient("passthrough:///"+c.Endpoints()[node], append(rpc.DialOptions(), grpc.WithContextDialer(c.Dial))...)
 			if err != nil {
 				t.Fatal(err)
 			}

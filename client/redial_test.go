@@ -9,10 +9,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/transport"
 )
 
 // The first stream that is opened to a node after its return opens, however often that has failed before: what gRPC
@@ -46,8 +47,8 @@ func TestTheFirstStreamToANodeThatIsBackOpens(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		server := grpc.NewServer(transport.ServerOptions()...)
-		transport.RegisterBatch(server, func(_ transport.Class, s *transport.Stream) error {
+		server := grpc.NewServer(rpcserver.Options()...)
+		rpcserver.RegisterBatch(server, func(_ rpc.Class, s *rpc.Stream) error {
 			_, err := s.Recv()
 			return err
 		})
@@ -78,7 +79,7 @@ func TestTheFirstCallOfAnIdleClientReachesANodeThatIsBack(t *testing.T) {
 		defer func() { testutil.Must(t, n.close()) }()
 		for _, away := range []time.Duration{6 * time.Second, 15 * time.Second, 2 * time.Minute} {
 			time.Sleep(away)
-			server, lis := grpc.NewServer(transport.ServerOptions()...), testutil.Result(host.Listen(addr))(t)
+			server, lis := grpc.NewServer(rpcserver.Options()...), testutil.Result(host.Listen(addr))(t)
 			go func() { _ = server.Serve(lis) }() // the call shows whether it serves
 			_, err := n.Lookup(t.Context(), base.UserStart(), false)
 			if status.Code(err) != codes.Unimplemented {

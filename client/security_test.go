@@ -16,9 +16,10 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/pkitest"
-	"github.com/shardd/shardd/transport"
 )
 
 // shower answers look-ups with nothing, and keeps what callers show.
@@ -29,12 +30,12 @@ type shower struct {
 }
 
 func (s *shower) NodeStatus(ctx context.Context, _ *sharddv1.NodeStatusRequest) (*sharddv1.NodeStatusResponse, error) {
-	s.seen(transport.CallerOf(ctx).Identity.String(), strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ","))
+	s.seen(nodetls.CallerOf(ctx).Identity.String(), strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ","))
 	return &sharddv1.NodeStatusResponse{}, nil
 }
 
 func (s *shower) Lookup(ctx context.Context, _ *sharddv1.LookupRequest) (*sharddv1.LookupResponse, error) {
-	s.seen(transport.CallerOf(ctx).Identity.String(), strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ","))
+	s.seen(nodetls.CallerOf(ctx).Identity.String(), strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ","))
 	return nil, errors.New("that was all")
 }
 
@@ -60,8 +61,8 @@ func TestClientsShowTheirCertificateOrToken(t *testing.T) {
 		default:
 		}
 	}}
-	secure := transport.NewTLS(own, transport.TLSRequire, nil, nil)
-	srv := grpc.NewServer(append(transport.ServerOptions(), secure.ServerOptions()...)...)
+	secure := nodetls.New(own, nodetls.Require, nil, nil)
+	srv := grpc.NewServer(append(rpcserver.Options(), secure.ServerOptions()...)...)
 	sharddv1.RegisterRouteServiceServer(srv, s)
 	sharddv1.RegisterAdminServiceServer(srv, s)
 	var wg sync.WaitGroup

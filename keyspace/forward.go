@@ -26,7 +26,6 @@ import (
 	"github.com/shardd/shardd/keyspace/reads"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/keyspace/users"
-	"github.com/shardd/shardd/transport"
 )
 
 type kind = pb.SequencerCall_Kind
@@ -74,7 +73,7 @@ const (
 	// greetingTimeout bounds the opening of a stream to another node.
 	greetingTimeout = 2 * time.Second
 	// frameBytes is the size at which a frame is sent although more calls or replies are waiting.
-	frameBytes = (transport.MaxMessageSize - reads.MaxReplyBytes) / 2
+	frameBytes = (rpc.MaxMessageSize - reads.MaxReplyBytes) / 2
 )
 
 // sequence has the sequencer of a keyspace serve a request, on whichever node it runs.

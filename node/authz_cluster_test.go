@@ -16,8 +16,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
-	"github.com/shardd/shardd/transport"
 )
 
 // A principal uses its keys and nothing else, in every way in which it can ask.
@@ -58,7 +58,7 @@ func testAPrincipalMayDoWhatItsGrantsAllow(t *testing.T) {
 			_, err := adm.ExplainAccess(ctx, &pb.ExplainAccessRequest{Principal: "ops", Key: []byte("a")})
 			return err
 		},
-		"as a node": func() error { _, err := transport.OpenBatch(ctx, cc, transport.ClassNode); return err },
+		"as a node": func() error { _, err := rpc.OpenBatch(ctx, cc, rpc.ClassNode); return err },
 	} {
 		if err := call(); status.Code(err) != codes.PermissionDenied && !strings.Contains(fmt.Sprint(err), "PermissionDenied") {
 			t.Errorf("%s: %v", name, err)
@@ -160,7 +160,7 @@ func testTokensAndPagesFollowTheAccessDocument(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		cc := p.connect(append(dialAs(t, pki.Files{CA: ca.File}), transport.Token(token))...)
+		cc := p.connect(append(dialAs(t, pki.Files{CA: ca.File}), rpc.Token(token))...)
 		if _, err := pb.NewKVServiceClient(cc).Get(ctx, &pb.GetRequest{Key: []byte(c.key)}); status.Code(err) != c.want {
 			t.Errorf("token %s: %v, want %s", c.name, err, c.want)
 		}

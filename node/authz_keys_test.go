@@ -21,9 +21,9 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // The keys of this test are points in order: a a0 a1 b b0 ... z1. A cell is the keys from one point to the next.
@@ -472,7 +472,7 @@ func testNoKeyOutsideTheGrantsIsUsedOrShown(t *testing.T) {
 		k.know(phase.shards)
 		k.ops = nil
 		for _, v := range k.as {
-			k.ops = append(k.ops, openOps(t, v.proc, transport.ClassClient))
+			k.ops = append(k.ops, openOps(t, v.proc, rpc.ClassClient))
 		}
 		for range 2 {
 			r := randomRights(rng)

@@ -18,10 +18,10 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
-	"github.com/shardd/shardd/transport"
 )
 
 // changeLimit bounds the time from the end of an apply until a change of rights holds for what is open.
@@ -77,12 +77,12 @@ func testChangesOfRightsHoldForWhatIsOpen(t *testing.T) {
 	ctx := testContext(t)
 	v := &visitor{name: "shop", files: ca.Client("shop")}
 	v.connect(t, ps[0])
-	stream := openOps(t, v.proc, transport.ClassClient)
+	stream := openOps(t, v.proc, rpc.ClassClient)
 	n := uint64(0)
 	get := func() string {
 		n++
 		op := wire.Op{Code: wire.OpGet, Shard: 2, Version: 1, Req: n, Key: base.UserKey([]byte("shop/1"))}
-		if err := stream.s.Send(op.Append(transport.GetBuffer(op.Size()))); err != nil {
+		if err := stream.s.Send(op.Append(rpc.GetBuffer(op.Size()))); err != nil {
 			return "ended"
 		}
 		a, err := stream.next()
@@ -331,7 +331,7 @@ func testAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
 	}
 	v := &visitor{name: "shop", files: pki.Files{CA: ca.File}, token: token}
 	v.connect(t, p)
-	s, err := transport.OpenBatch(v.with(testContext(t)), v.conn, transport.ClassClient)
+	s, err := rpc.OpenBatch(v.with(testContext(t)), v.conn, rpc.ClassClient)
 	if err != nil {
 		t.Fatal(err)
 	}

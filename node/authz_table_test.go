@@ -33,11 +33,11 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/port/httpapi"
-	"github.com/shardd/shardd/transport"
 )
 
 // whoMay is the expected answer of every route to every kind of caller, written by hand: the product's own table is what it
@@ -167,7 +167,7 @@ func letInOrDenied(err error) string {
 	case codes.PermissionDenied, codes.Unauthenticated:
 		return denied
 	case codes.Unavailable:
-		if strings.Contains(err.Error(), refusedTLS) || transport.TLSMismatch(err) {
+		if strings.Contains(err.Error(), refusedTLS) || rpc.TLSMismatch(err) {
 			return denied
 		}
 		return err.Error() // neither
@@ -177,13 +177,13 @@ func letInOrDenied(err error) string {
 
 // operate sends one operation on a stream of clients.
 func (v *visitor) operate(ctx context.Context) string {
-	s, err := transport.OpenBatch(ctx, v.conn, transport.ClassClient)
+	s, err := rpc.OpenBatch(ctx, v.conn, rpc.ClassClient)
 	if err != nil {
 		return letInOrDenied(errors.Unwrap(err))
 	}
 	defer s.Close()
 	op := wire.Op{Code: wire.OpGet, Shard: 2, Version: 1, Req: 1, Key: base.UserKey([]byte("own/k"))}
-	if err := s.Send(op.Append(transport.GetBuffer(op.Size()))); err != nil {
+	if err := s.Send(op.Append(rpc.GetBuffer(op.Size()))); err != nil {
 		return err.Error()
 	}
 	c := &opClient{s: s}

@@ -17,9 +17,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
-	"github.com/shardd/shardd/transport"
 )
 
 // What callers other than the Go client need of a node: gRPC libraries of other languages, and health probes.
@@ -67,8 +67,8 @@ func testEveryRefusalSaysNotDone(t *testing.T) {
 		t.Helper()
 		name := strings.TrimSuffix(string(req.ProtoReflect().Descriptor().Name()), "Request")
 		err := p.conn.Invoke(testContext(t), "/shardd.v1.KVService/"+name, req, new(pb.PutResponse))
-		if status.Code(err) != want || transport.OutcomeIn(err) != transport.NotDone {
-			t.Errorf("%s %.60s: %.200v with outcome %q, want %s", name, fmt.Sprint(req), err, transport.OutcomeIn(err), want)
+		if status.Code(err) != want || rpc.OutcomeIn(err) != rpc.NotDone {
+			t.Errorf("%s %.60s: %.200v with outcome %q, want %s", name, fmt.Sprint(req), err, rpc.OutcomeIn(err), want)
 		}
 	}
 	refused(codes.Unavailable, &pb.PutRequest{Key: k})

@@ -12,8 +12,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/node/internal/port/etcdapi"
-	"github.com/shardd/shardd/transport"
 )
 
 // Etcd configures the port that serves etcd's v3 API. The zero value opens no port.
@@ -124,7 +124,7 @@ func (n *Node) etcdPort() *pb.EtcdPort {
 	mode := n.secure.tls.Mode()
 	return &pb.EtcdPort{
 		Address: cmp.Or(n.cfg.Etcd.Advertise, net.JoinHostPort(host, port)), Advertised: n.cfg.Etcd.Advertise != "",
-		Keyspace: n.cfg.Etcd.Keyspace, Tls: mode != transport.TLSOff, Plain: mode != transport.TLSRequire,
+		Keyspace: n.cfg.Etcd.Keyspace, Tls: mode != nodetls.Off, Plain: mode != nodetls.Require,
 	}
 }
 

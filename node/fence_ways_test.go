@@ -22,11 +22,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // way is one way in which a client can read or write keys.
@@ -310,12 +310,12 @@ func (c *fenceClient) send(ctx context.Context, op wire.Op) (wire.Answer, error)
 	if op.Code == wire.OpScan {
 		op.Value = []byte(min(string(op.Value), string(route.Desc.End)))
 	}
-	s, err := transport.OpenBatch(ctx, withoutMetadata{c.conn}, transport.ClassClient)
+	s, err := rpc.OpenBatch(ctx, withoutMetadata{c.conn}, rpc.ClassClient)
 	if err != nil {
 		return wire.Answer{}, err
 	}
 	defer s.Close()
-	if err := s.Send(op.Append(transport.GetBuffer(op.Size()))); err != nil {
+	if err := s.Send(op.Append(rpc.GetBuffer(op.Size()))); err != nil {
 		return wire.Answer{}, err
 	}
 	a, err := (&opClient{s: s}).next()

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // draggingClock jumps ahead each time that it is read while slow is set, so that every look-up seems to have waited for the disk.
@@ -36,7 +36,7 @@ func TestSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 	dragging := &draggingClock{Clock: clock.Process()}
 	p, d := oneNodeWith(t, func(c *Config) { c.Clock = dragging })
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	// One row alone fills what a stream may hold of answers, and another is absent.
 	const rows = 40
 	valueOf := func(i uint64) string { return fmt.Sprint(i) + string(make([]byte, i%20/19*(300<<10))) }
@@ -73,7 +73,7 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 	dragging.slow.Store(true)
 	until("all Gets run beside the stream", func() bool { return read(gets) == rows })
 	// Large answers count as pages for as long as their client does not read them, and no longer.
-	deaf := openOps(t, p, transport.ClassClient)
+	deaf := openOps(t, p, rpc.ClassClient)
 	for i := range uint64(400) {
 		deaf.send(op(d, wire.OpGet, i, "k19", ""))
 	}

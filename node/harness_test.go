@@ -22,10 +22,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/seeds"
 	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/transport"
 )
 
 func TestMain(m *testing.M) {
@@ -171,7 +171,7 @@ func inMemory(t *testing.T) grpc.DialOption { return grpc.WithContextDialer(clus
 // connect returns a new gRPC connection to the node, which is closed at the end of the test.
 func (p *proc) connect(opts ...grpc.DialOption) *grpc.ClientConn {
 	p.t.Helper()
-	cc, err := grpc.NewClient("passthrough:///"+p.Addr(), append(append(transport.DialOptions(), inMemory(p.t)), opts...)...)
+	cc, err := grpc.NewClient("passthrough:///"+p.Addr(), append(append(rpc.DialOptions(), inMemory(p.t)), opts...)...)
 	if err != nil {
 		p.t.Fatal(err)
 	}

@@ -16,13 +16,13 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster/health"
 	"github.com/shardd/shardd/node/internal/port/authz"
 	"github.com/shardd/shardd/node/internal/port/console"
 	"github.com/shardd/shardd/node/internal/port/httpapi"
 	"github.com/shardd/shardd/node/internal/port/profiles"
-	"github.com/shardd/shardd/transport"
 )
 
 // page is a route of the HTTP server.
@@ -122,8 +122,8 @@ func (n *Node) newHTTP() *http.Server {
 }
 
 // probes returns the pages that are served without TLS in every mode.
-func (n *Node) probes() map[string]transport.Probe {
-	return map[string]transport.Probe{"/livez": n.livez, "/readyz": n.readyz}
+func (n *Node) probes() map[string]nodetls.Probe {
+	return map[string]nodetls.Probe{"/livez": n.livez, "/readyz": n.readyz}
 }
 
 func (n *Node) livez(r *http.Request) (code int, text string) {
@@ -138,7 +138,7 @@ func (n *Node) readyz(r *http.Request) (code int, text string) {
 	return checksText(r, n.checks.Readiness())
 }
 
-func probePage(p transport.Probe) http.HandlerFunc {
+func probePage(p nodetls.Probe) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		code, text := p(r)
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")

@@ -49,7 +49,7 @@ func (n *Node) internalService() *grpc.ServiceDesc {
 }
 
 // checkCluster rejects a request that is meant for another cluster. A call to an address, as during init, names the cluster only
-// in the request, and not in the metadata that transport.Doorman checks.
+// in the request, and not in the metadata that rpcserver.Doorman checks.
 func (n *Node) checkCluster(req any) error {
 	named, ok := req.(interface{ GetClusterId() []byte })
 	if !ok {

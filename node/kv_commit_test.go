@@ -15,10 +15,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // unaryCaller makes the calls of transactions: it reads at one node and commits at another.
@@ -50,7 +50,7 @@ func (c unaryCaller) scan(req *pb.ScanRequest) *pb.ScanResponse {
 func (c unaryCaller) commit(want codes.Code, tokens [][]byte, steps ...*pb.BatchStep) string {
 	c.Helper()
 	_, err := c.writer.Commit(testContext(c.T), &pb.CommitRequest{ReadTokens: tokens, Steps: steps})
-	if status.Code(err) != want || err != nil && transport.OutcomeIn(err) != transport.NotDone {
+	if status.Code(err) != want || err != nil && rpc.OutcomeIn(err) != rpc.NotDone {
 		c.Fatalf("commit: %v, want %s", err, want)
 	}
 	return status.Convert(err).Message()

@@ -14,10 +14,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
-	"github.com/shardd/shardd/transport"
 )
 
 func TestUnaryInterfaceKeepsItsDocumentedCodes(t *testing.T) {
@@ -403,7 +403,7 @@ func testReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
 	other, elsewhere := ask, ask
 	other.Req, other.Value = 2, make([]byte, 16)
 	elsewhere.Req, elsewhere.Arg = 3, 99
-	c := openOps(t, p, transport.ClassNode)
+	c := openOps(t, p, rpc.ClassNode)
 	c.send(ask, other, elsewhere)
 	got := c.answers(3)
 	if got[1].Code != wire.OK || got[1].Arg == 0 {
@@ -412,7 +412,7 @@ func testReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
 	if got[2].Code != wire.Unavailable || got[3].Code != wire.Unavailable {
 		t.Errorf("another cluster: %v; another node: %v", got[2].Code, got[3].Code)
 	}
-	c = openOps(t, p, transport.ClassClient)
+	c = openOps(t, p, rpc.ClassClient)
 	c.send(ask)
 	if a := c.answers(1)[1]; a.Code != wire.Invalid {
 		t.Errorf("a client: %v", a.Code)

@@ -10,12 +10,14 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/nodetls"
+	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/cluster/health"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/node/internal/traffic"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // memoryLimits divides the node's memory among the requests of clients and of other nodes, so that no single consumer can take all
@@ -97,7 +99,7 @@ func divideMemory(total, memTable int64) memoryLimits {
 	u := memoryLimits{
 		firstKeys: int(part(64, 4*base.MaxValueSize, serve.FirstKeys*base.MaxValueSize) / base.MaxValueSize),
 		clients:   int(part(256<<10, 64, 1<<20)), calls: uint32(part(256<<10, 1000, 100_000)),
-		buffer: transport.ReadBuffer, window: int32(part(1024, 64<<10, transport.StreamWindow)),
+		buffer: rpc.IOBuffer, window: int32(part(1024, 64<<10, rpc.StreamWindow)),
 		stream: int(part(16, 8*mib, 64*mib)),
 		peer:   int(part(32, base.MaxTxnSize+2*mib, 64*mib)), // a larger Raft log entry could never be sent
 		tables: int(part(mib, 8192, mostOpenTables)),
@@ -122,7 +124,7 @@ func divideMemory(total, memTable int64) memoryLimits {
 	return u
 }
 
-// serverOptions returns the gRPC options that depend on the memory. They override the options of package transport.
+// serverOptions returns the gRPC options that depend on the memory. They override the options of package rpcserver.
 func (u *memoryLimits) serverOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.ReadBufferSize(u.buffer), grpc.InitialWindowSize(u.window), grpc.MaxConcurrentStreams(u.calls)}
 }
@@ -197,9 +199,9 @@ func (n *Node) planFiles() {
 func (n *Node) limitConnections() {
 	n.intake = intake.Listen(n.lis, intake.Config{
 		Conns: n.files.conns, Kept: n.files.kept, Node: rpcpolicy.IsNodeMethod, Remedy: n.files.remedy,
-		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: transport.MaxMessageSize,
-		UserTimeout: transport.ClientUserTimeout, NodeUserTimeout: transport.UserTimeout,
-		Accounts: n.auth.Quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,
+		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: rpc.MaxMessageSize,
+		UserTimeout: rpcserver.ClientUserTimeout, NodeUserTimeout: rpcserver.UserTimeout,
+		Accounts: n.auth.Quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != nodetls.Off,
 	})
 	n.lis = n.intake
 }

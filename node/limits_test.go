@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/kv/serve"
-	"github.com/shardd/shardd/transport"
 )
 
 func sumOfPools(total int64) (sum int64) {
@@ -63,7 +63,7 @@ func TestLimitsFollowTheMemory(t *testing.T) {
 		}
 	}
 	if large := divideMemory(24<<30, 0); large.store.StoreQueue != 256<<20 || large.peer != 64<<20 || large.pass != 8<<20 ||
-		large.window != transport.StreamWindow || large.firstKeys != serve.FirstKeys || divideMemory(0, 0).store != large.store {
+		large.window != rpc.StreamWindow || large.firstKeys != serve.FirstKeys || divideMemory(0, 0).store != large.store {
 		t.Errorf("with 24 GiB: %+v", large)
 	}
 }

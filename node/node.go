@@ -25,6 +25,7 @@ import (
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/audit"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -38,7 +39,6 @@ import (
 	"github.com/shardd/shardd/node/internal/traffic"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/snapshotter"
-	"github.com/shardd/shardd/transport"
 )
 
 // Node is one Shardd node. New creates it, and Run serves it.
@@ -190,7 +190,7 @@ func New(cfg Config) (_ *Node, err error) {
 		n.limitHTTPConnections()
 	}
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
-	n.conns = cluster.NewConnPool(append(transport.DialOptions(), dial...))
+	n.conns = cluster.NewConnPool(append(rpc.DialOptions(), dial...))
 	n.bulk = cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
 	n.openMembership()
 	n.addHealthChecks()
@@ -420,13 +420,13 @@ func (n *Node) publicHTTP() string {
 }
 
 // identity returns the ids against which incoming RPCs are checked. It is zero while the node belongs to no cluster.
-func (n *Node) identity() transport.Identity {
+func (n *Node) identity() rpc.Identity {
 	if m := n.member.Load(); m != nil {
-		return transport.Identity{Cluster: m.cluster, Node: m.self, Incarnation: m.incarnation}
+		return rpc.Identity{Cluster: m.cluster, Node: m.self, Incarnation: m.incarnation}
 	}
 	if !ctxutil.IsClosed(n.enroller.Enrolled()) {
-		return transport.Identity{}
+		return rpc.Identity{}
 	}
 	id, _ := n.eng.Ident()
-	return transport.Identity{Cluster: id.Cluster, Node: id.Store, Incarnation: id.Incarnation}
+	return rpc.Identity{Cluster: id.Cluster, Node: id.Store, Incarnation: id.Incarnation}
 }

@@ -17,8 +17,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/transport"
 )
 
 // stopAll stops the nodes as if their machines were taken down.
@@ -259,7 +259,7 @@ func testANodeRefusesWhatIsNotMeantForIt(t *testing.T) {
 		}
 		name := fmt.Sprintf("%q %q", c.cluster, c.node)
 		_, err := p.kv().Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte(name)})
-		_, serr := transport.OpenBatch(ctx, p.conn, transport.ClassClient)
+		_, serr := rpc.OpenBatch(ctx, p.conn, rpc.ClassClient)
 		for what, err := range map[string]error{"call": err, "stream": serr} {
 			if (err != nil) != c.refused || err != nil && (status.Code(err) != codes.Unavailable ||
 				!strings.Contains(err.Error(), "n1 of cluster "+id)) {
@@ -300,7 +300,7 @@ func testConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			_, err = transport.OpenBatch(testContext(t), cc, transport.ClassNode)
+			_, err = rpc.OpenBatch(testContext(t), cc, rpc.ClassNode)
 			return err
 		},
 		"calls": func() error {
@@ -309,7 +309,7 @@ func testConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 		},
 	}
 	for what, way := range ways {
-		var e *transport.MisdirectedError
+		var e *rpc.MisdirectedError
 		if err := way(); !errors.As(err, &e) || e.Got.Node != other || e.Got.Cluster != m.cluster {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -334,7 +334,7 @@ func testANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
 	if err := back.term(); err != nil {
 		t.Fatal(err)
 	}
-	var conns []*transport.Conn
+	var conns []*rpc.Conn
 	for _, pool := range []*cluster.ConnPool{asker.n.conns, asker.n.bulk} {
 		cc, err := pool.To(back.Addr())
 		if err != nil {

@@ -17,9 +17,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // limited is a node whose access document limits the principal shop; web has the same grants and no limits.
@@ -101,7 +101,7 @@ func (l *limited) free() {
 
 func (l *limited) wantRefused(err error, words string) {
 	l.t.Helper()
-	if status.Code(err) != codes.ResourceExhausted || transport.OutcomeIn(err) != transport.NotDone ||
+	if status.Code(err) != codes.ResourceExhausted || rpc.OutcomeIn(err) != rpc.NotDone ||
 		!strings.Contains(err.Error(), "shop is at the limit of "+words+" at one node; to allow more, set limits: {") {
 		l.t.Errorf("%s: %v", words, err)
 	}
@@ -179,15 +179,15 @@ func testAPrincipalMayHaveSoManyStreams(t *testing.T) {
 	l := newLimited(t)
 	l.limit("streams: 2")
 	ctx, cc := testContext(t), l.dialAs(l.shop)
-	first, err := transport.OpenBatch(ctx, cc, transport.ClassClient)
+	first, err := rpc.OpenBatch(ctx, cc, rpc.ClassClient)
 	if err != nil {
 		t.Fatal(err)
 	}
 	short, cancel := context.WithCancel(ctx)
-	if _, err := transport.OpenBatch(short, cc, transport.ClassClient); err != nil {
+	if _, err := rpc.OpenBatch(short, cc, rpc.ClassClient); err != nil {
 		t.Fatal(err)
 	}
-	_, err = transport.OpenBatch(ctx, cc, transport.ClassClient)
+	_, err = rpc.OpenBatch(ctx, cc, rpc.ClassClient)
 	l.wantRefused(err, "2 streams and calls")
 	l.wantRefused(get(ctx, cc), "2 streams and calls")
 	db, err := openDB(ctx, t, []string{l.Addr()}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key))
@@ -201,7 +201,7 @@ func testAPrincipalMayHaveSoManyStreams(t *testing.T) {
 		!strings.Contains(err.Error(), "limit of 2 streams") {
 		t.Errorf("the client says: %v", err)
 	}
-	if s, err := transport.OpenBatch(ctx, l.dialAs(l.web), transport.ClassClient); err != nil {
+	if s, err := rpc.OpenBatch(ctx, l.dialAs(l.web), rpc.ClassClient); err != nil {
 		t.Errorf("another principal: %v", err)
 	} else {
 		s.Close()
@@ -225,7 +225,7 @@ func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 	l.limit("bytes: 8MiB")
 	l.conn.Close()
 	l.conn = l.dialAs(l.shop)
-	c := openOps(t, l.proc, transport.ClassClient)
+	c := openOps(t, l.proc, rpc.ClassClient)
 	large := strings.Repeat("v", base.MaxValueSize-100)
 	var ops []wire.Op
 	for i := range 10 {
@@ -247,7 +247,7 @@ func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 		c.send(ops[:8]...)
 		if i == 1 {
 			c.stop()
-			c = openOps(t, l.proc, transport.ClassClient)
+			c = openOps(t, l.proc, rpc.ClassClient)
 			continue
 		}
 		for _, a := range c.answers(8) {
@@ -330,7 +330,7 @@ func testOneHostDoesNotGetAllConnections(t *testing.T) {
 	if err := get(testContext(t), cc); status.Code(err) != codes.ResourceExhausted {
 		t.Errorf("one more: %v", err)
 	}
-	if _, err := transport.OpenBatch(testContext(t), cc, transport.ClassNode); err != nil {
+	if _, err := rpc.OpenBatch(testContext(t), cc, rpc.ClassNode); err != nil {
 		t.Errorf("a node: %v", err)
 	}
 }

@@ -20,9 +20,9 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // These tests are about the first start of this release on the data directory of an earlier one.
@@ -38,7 +38,7 @@ func (o olderPeer) NodeStatus(context.Context, *pb.NodeStatusRequest) (*pb.NodeS
 }
 
 func serveOlderPeer(t *testing.T, status *pb.NodeStatusResponse) {
-	server := grpc.NewServer(transport.ServerOptions()...)
+	server := grpc.NewServer(rpcserver.Options()...)
 	pb.RegisterAdminServiceServer(server, olderPeer{status: status})
 	lis := testutil.Result(clusterOf(t).Add("older").Host.Listen(status.Address))(t)
 	go server.Serve(lis)

@@ -20,9 +20,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // addOnce returns a batch with a request id that adds 1 to each key.
@@ -252,7 +252,7 @@ func TestARequestIDNamesOneRequestOfOnePrincipal(t *testing.T) {
 			}
 		}
 
-		stream, err := transport.OpenBatch(testContext(t), l.dialAs(l.web), transport.ClassClient)
+		stream, err := rpc.OpenBatch(testContext(t), l.dialAs(l.web), rpc.ClassClient)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -276,8 +276,8 @@ func TestARequestIDNamesOneRequestOfOnePrincipal(t *testing.T) {
 
 func wantOutcome(t *testing.T, what string, err error, code codes.Code, outcome, words string) {
 	t.Helper()
-	if status.Code(err) != code || transport.OutcomeIn(err) != outcome || !strings.Contains(err.Error(), words) {
-		t.Errorf("%s: %v with the reason %q, want %s, %s and %q", what, err, transport.OutcomeIn(err), code, outcome, words)
+	if status.Code(err) != code || rpc.OutcomeIn(err) != outcome || !strings.Contains(err.Error(), words) {
+		t.Errorf("%s: %v with the reason %q, want %s, %s and %q", what, err, rpc.OutcomeIn(err), code, outcome, words)
 	}
 }
 
@@ -287,24 +287,24 @@ func TestNotDoneHoldsForAllAttemptsOfARequest(t *testing.T) {
 		ctx, kv, key := testContext(t), ps[0].kv(), []byte("n")
 		numberAfter(t, kv, addOnce(strings.Repeat("x", 128), "n"))
 		_, err := kv.Batch(ctx, addOnce(strings.Repeat("x", 129), "n"))
-		wantOutcome(t, "a long id", err, codes.InvalidArgument, transport.NotDone, "the limit is 128")
+		wantOutcome(t, "a long id", err, codes.InvalidArgument, rpc.NotDone, "the limit is 128")
 		_, err = kv.Put(ctx, &pb.PutRequest{RequestId: "id", Key: key, Value: make([]byte, base.MaxValueSize+1)})
-		wantOutcome(t, "a large value", err, codes.InvalidArgument, transport.NotDone, "at most")
+		wantOutcome(t, "a large value", err, codes.InvalidArgument, rpc.NotDone, "at most")
 		_, err = kv.Put(ctx, &pb.PutRequest{RequestId: "id", Key: key, IfVersion: proto.Uint64(0)})
-		wantOutcome(t, "a failed condition", err, codes.FailedPrecondition, transport.NotDone, "the key has version")
+		wantOutcome(t, "a failed condition", err, codes.FailedPrecondition, rpc.NotDone, "the key has version")
 
 		numberAfter(t, kv, addOnce("id", "n"))
 		empty := newProc(t, "empty").start().kv()
 		_, err = empty.Batch(ctx, addOnce("id", "n"))
-		wantOutcome(t, "a repeat at a node that does not serve", err, codes.Unavailable, transport.OutcomeUnknown, "an earlier attempt")
+		wantOutcome(t, "a repeat at a node that does not serve", err, codes.Unavailable, rpc.OutcomeUnknown, "an earlier attempt")
 		_, err = empty.Batch(ctx, addOnce("", "n"))
-		wantOutcome(t, "a write without an id there", err, codes.Unavailable, transport.NotDone, "")
+		wantOutcome(t, "a write without an id there", err, codes.Unavailable, rpc.NotDone, "")
 
 		ps[1].halt()
 		ps[2].halt()
 		time.Sleep(10 * time.Second)                       // the survivor has given up any leadership
 		_, err = kv.Batch(t.Context(), addOnce("id", "n")) // without a deadline, so that the node's own ends the call
-		wantOutcome(t, "a repeat without a quorum", err, codes.Unavailable, transport.OutcomeUnknown, "an earlier attempt")
+		wantOutcome(t, "a repeat without a quorum", err, codes.Unavailable, rpc.OutcomeUnknown, "an earlier attempt")
 	})
 }
 

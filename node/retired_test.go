@@ -14,11 +14,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/transport"
 )
 
 // awaitRetired waits until the nodes know that just the given ones are retired.
@@ -100,7 +100,7 @@ func TestTheCertificateOfARetiredNodeServesOnlyForItsReturn(t *testing.T) {
 			}
 		}
 		wantAll(letIn)
-		forwarded := testutil.Result(transport.OpenBatch(ctx, old.conn, transport.ClassNode))(t)
+		forwarded := testutil.Result(rpc.OpenBatch(ctx, old.conn, rpc.ClassNode))(t)
 		etcdWatch := etcd.watchKey(ctx, t, 0)
 		request := testutil.Result(http.NewRequestWithContext(ctx, http.MethodGet, "https://"+at.n.HTTPAddr()+"/v1/watch?prefix=a", nil))(t)
 		webWatch := testutil.Result(old.web.Do(request))(t)

@@ -18,11 +18,11 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/governor"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/node/internal/kv/serve"
-	"github.com/shardd/shardd/transport"
 )
 
 // holdScans makes each long page at a node yield for as long as it may, which is 500 ms, until the test ends. It reports delayed gets,
@@ -58,7 +58,7 @@ func TestAScanThatHasWaitedForALockDoesNotYieldAgain(t *testing.T) {
 			t.Fatalf("prepare: %s, %v", a.Code, err)
 		}
 
-		stream, scan := openOps(t, p, transport.ClassClient), op(d, wire.OpScan, 1, "", "")
+		stream, scan := openOps(t, p, rpc.ClassClient), op(d, wire.OpScan, 1, "", "")
 		scan.Key, scan.Value = d.Start, d.End
 		stream.send(scan)
 		began := time.Now()

@@ -19,13 +19,13 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/governor"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/keyspace/catalog"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 const scannedRows, scannedRowBytes = 100, 3 << 10
@@ -302,7 +302,7 @@ func TestAClientThatReadsNoPagesHoldsNoTurn(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p, d := oneNodeWith(t, fourScanWorkers)
 		putScannedRows(p)
-		stuck, scans := openOps(t, p, transport.ClassClient), make([]wire.Op, 500)
+		stuck, scans := openOps(t, p, rpc.ClassClient), make([]wire.Op, 500)
 		for i := range scans { // their pages are several times what flow control lets through
 			scans[i] = op(d, wire.OpScan, uint64(i), "row/", "row0")
 		}

@@ -17,11 +17,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/node/internal/call/decoding"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/node/internal/kv/serve"
-	"github.com/shardd/shardd/transport"
 )
 
 // newServer builds the gRPC server with all services. A service that needs a member returns Unavailable until the node has
@@ -29,7 +29,7 @@ import (
 func (n *Node) newServer() {
 	n.late = &lateServices{}
 	unary, stream := n.interceptors()
-	options := slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
+	options := slices.Concat(rpcserver.Options(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
 	n.server = newGRPCServer(n.memory.poolSizes, append(options,
 		grpc.NumStreamWorkers(rpc.Workers),
 		grpc.UnknownServiceHandler(n.late.serve),
@@ -51,7 +51,7 @@ func (n *Node) newServer() {
 
 // interceptors returns what every call passes, the outermost first. The HTTP API for data uses them too.
 func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServerInterceptor) {
-	door := &transport.Doorman{
+	door := &rpcserver.Doorman{
 		Addr: n.addr, Self: n.identity, Refused: n.metrics.misdirected.WithLabelValues("server").Inc,
 	}
 	doorUnary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -62,7 +62,7 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 		n.enroller.NoteCall(info.FullMethod)
 		if isForwarded(ss.Context(), info.FullMethod) && !n.rollback.Witnessed() {
 			// On a copy from the time when it was alone, this node would acknowledge the write by itself.
-			return transport.WithOutcome(codes.Unavailable, transport.NotDone, "no other node has checked the data directory of "+n.addr+" yet")
+			return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, "no other node has checked the data directory of "+n.addr+" yet")
 		}
 		return door.Stream(srv, ss, info, next)
 	}
@@ -101,12 +101,12 @@ func (s *grpcServer) limitOf(method string) decoding.Limit {
 	limit := decoding.Limit{MaxBytes: maxDecodedBytes, Budget: s.clients, Refuse: func(why error) error {
 		switch {
 		case why != decoding.ErrBusy:
-			return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, why.Error())
+			return rpc.WithOutcome(codes.InvalidArgument, rpc.NotDone, why.Error())
 		case method == pb.KVService_Batch_FullMethodName, method == pb.KVService_Commit_FullMethodName:
 			// The request is not decoded, so it may have a request id. An earlier attempt may then have been written (A8).
-			return transport.WithOutcome(codes.ResourceExhausted, transport.OutcomeUnknown, why.Error()+" (this attempt wrote nothing)")
+			return rpc.WithOutcome(codes.ResourceExhausted, rpc.OutcomeUnknown, why.Error()+" (this attempt wrote nothing)")
 		}
-		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why.Error())
+		return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, why.Error())
 	}}
 	switch {
 	case method == pb.WatchPeerService_PollChanges_FullMethodName:
@@ -231,9 +231,9 @@ func (n *Node) needMember() (*member, error) {
 	m := n.member.Load()
 	switch {
 	case n.stopping.Load():
-		return nil, transport.WithOutcome(codes.Unavailable, transport.NotDone, "node "+n.addr+" is stopping")
+		return nil, rpc.WithOutcome(codes.Unavailable, rpc.NotDone, "node "+n.addr+" is stopping")
 	case m == nil:
-		return nil, transport.WithOutcome(codes.Unavailable, transport.NotDone, "node "+n.addr+": "+n.waiting())
+		return nil, rpc.WithOutcome(codes.Unavailable, rpc.NotDone, "node "+n.addr+": "+n.waiting())
 	}
 	return m, nil
 }

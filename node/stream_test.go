@@ -15,24 +15,24 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
-	"github.com/shardd/shardd/transport"
 )
 
 // opClient speaks the raw protocol of operation streams.
 type opClient struct {
 	t    *testing.T
-	s    *transport.Stream
+	s    *rpc.Stream
 	rest []byte
 	stop context.CancelFunc
 }
 
-func openOps(t *testing.T, p *proc, class transport.Class) *opClient {
+func openOps(t *testing.T, p *proc, class rpc.Class) *opClient {
 	t.Helper()
 	ctx, cancel := context.WithCancel(testContext(t))
 	t.Cleanup(cancel)
-	s, err := transport.OpenBatch(ctx, p.conn, class)
+	s, err := rpc.OpenBatch(ctx, p.conn, class)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,7 +45,7 @@ func (c *opClient) send(ops ...wire.Op) {
 	for i := range ops {
 		n += ops[i].Size()
 	}
-	buf := transport.GetBuffer(n)
+	buf := rpc.GetBuffer(n)
 	for i := range ops {
 		buf = ops[i].Append(buf)
 	}
@@ -121,7 +121,7 @@ func TestFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
 
 func testFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
 	p, d := oneNode(t)
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	var ops []wire.Op
 	for i := range 200 {
 		ops = append(ops, op(d, wire.OpPut, uint64(i), fmt.Sprintf("key-%03d", i), strings.Repeat("v", i*20)))
@@ -189,14 +189,14 @@ func testClientStreamMayNotTouchTheSystemSpace(t *testing.T) {
 		system(wire.OpGet, 8, "\x01s", ""),
 		system(wire.OpGet, 9, "\x02", ""),
 	}
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	c.send(ops...)
 	for req, a := range c.answers(len(ops)) {
 		if a.Code != wire.Invalid || len(a.Payload) == 0 {
 			t.Errorf("operation %d: %v %s", req, a.Code, a.Payload)
 		}
 	}
-	c = openOps(t, p, transport.ClassNode)
+	c = openOps(t, p, rpc.ClassNode)
 	c.send(ops[0])
 	if a := c.answers(1)[1]; a.Code != wire.OK {
 		t.Errorf("node stream: %v %s", a.Code, a.Payload)
@@ -209,7 +209,7 @@ func TestAnOperationOverALimitIsRefusedAndTheNextServed(t *testing.T) {
 
 func testAnOperationOverALimitIsRefusedAndTheNextServed(t *testing.T) {
 	p, d := oneNode(t)
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	flags := op(d, wire.OpGet, 3, "a", "")
 	flags.Flags = 0x40
 	check := op(d, wire.OpCheckAbsent, 4, "a", "")
@@ -247,10 +247,10 @@ func testAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
 		"long length": append([]byte{0xff, 0xff, 0xff, 0xff}, raw[4:]...),
 		"text":        []byte("GET / HTTP/1.1\r\nHost: example.com\r\n\r\n and some more to fill a header"),
 	} {
-		c := openOps(t, p, transport.ClassClient)
+		c := openOps(t, p, rpc.ClassClient)
 		c.send(good)
 		c.answers(1)
-		if err := c.s.Send(append(transport.GetBuffer(len(frame)), frame...)); err != nil {
+		if err := c.s.Send(append(rpc.GetBuffer(len(frame)), frame...)); err != nil {
 			t.Fatal(err)
 		}
 		var err error
@@ -261,7 +261,7 @@ func testAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	c.send(good)
 	c.answers(1)
 }
@@ -272,7 +272,7 @@ func TestStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
 
 func testStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
 	p, d := oneNodeWith(t, func(c *Config) { c.Settings.StreamOps = 4 })
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	var ops []wire.Op
 	for i := range 64 {
 		ops = append(ops, op(d, wire.OpPut, uint64(i), "k", "v"))
@@ -336,7 +336,7 @@ func TestDrainAnswersWhatIsOpen(t *testing.T) { inVirtualTime(t, testDrainAnswer
 
 func testDrainAnswersWhatIsOpen(t *testing.T) {
 	p, d := oneNode(t)
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	c.send(op(d, wire.OpPut, 1, "k", "v"))
 	c.answers(1)
 	stopped := make(chan error, 1)
@@ -359,7 +359,7 @@ func testUnreadRefusalsStopTheReader(t *testing.T) {
 	}
 	ps := startProcs(t, 1)
 	initAll(t, ps[0], ps, 1)
-	c := openOps(t, ps[0], transport.ClassClient)
+	c := openOps(t, ps[0], rpc.ClassClient)
 	const frames, perFrame = 300, 1000 // about 14 MB there and 25 MB back, beyond every window
 	sent := make(chan error, 1)
 	go func() {
@@ -397,7 +397,7 @@ func testStagesOfTracedRequestsAddUp(t *testing.T) {
 	dragging := &draggingClock{Clock: clock.Process()}
 	p, d := oneNodeWith(t, func(c *Config) { c.Clock = dragging })
 	dragging.slow.Store(true) // computing takes no virtual time, so every stage would take 0
-	c := openOps(t, p, transport.ClassClient)
+	c := openOps(t, p, rpc.ClassClient)
 	for i := range uint64(20) {
 		c.send(op(d, wire.OpPut, 2*i, "k", fmt.Sprint(i)), op(d, wire.OpGet, 2*i+1, "k", ""))
 		for range 2 {
@@ -448,7 +448,7 @@ func testANodeThatCannotServeRefusesAStreamBeforeItGreets(t *testing.T) {
 	p := newProc(t, "a").start()
 	refused := func(why string) {
 		t.Helper()
-		_, err := transport.OpenBatch(testContext(t), p.conn, transport.ClassClient)
+		_, err := rpc.OpenBatch(testContext(t), p.conn, rpc.ClassClient)
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), why) {
 			t.Errorf("%s: %v", why, err)
 		}

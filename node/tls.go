@@ -11,10 +11,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/node/internal/cluster/health"
-	"github.com/shardd/shardd/transport"
 )
 
 // TLS names the files of a node's certificate, which identifies the node and its cluster. With the zero value, the node uses no
@@ -28,7 +28,7 @@ type TLS struct {
 }
 
 // mode returns the effective mode.
-func (c TLS) mode() (transport.TLSMode, error) {
+func (c TLS) mode() (nodetls.Mode, error) {
 	given := 0
 	for _, f := range []string{c.Cert, c.Key, c.CA} {
 		if f != "" {
@@ -40,16 +40,16 @@ func (c TLS) mode() (transport.TLSMode, error) {
 	}
 	if c.Mode == "" {
 		if given == 0 {
-			return transport.TLSOff, nil
+			return nodetls.Off, nil
 		}
-		return transport.TLSRequire, nil
+		return nodetls.Require, nil
 	}
-	m, err := transport.ParseTLSMode(c.Mode)
+	m, err := nodetls.ParseMode(c.Mode)
 	switch {
 	case err != nil:
-	case m != transport.TLSOff && given == 0:
+	case m != nodetls.Off && given == 0:
 		err = errors.New("it needs tls-cert, tls-key and tls-ca")
-	case m == transport.TLSOff && given != 0: // most likely left over from the time before the certificate
+	case m == nodetls.Off && given != 0: // most likely left over from the time before the certificate
 		err = errors.New("the node would ignore its certificate, and serve anyone: set tls-mode to require or accept, " +
 			"or remove tls-cert, tls-key and tls-ca")
 	}
@@ -60,9 +60,9 @@ func (c TLS) mode() (transport.TLSMode, error) {
 }
 
 // load reads the files. The credentials are nil without TLS.
-func (c TLS) load(log *slog.Logger) (*pki.Credentials, transport.TLSMode, error) {
+func (c TLS) load(log *slog.Logger) (*pki.Credentials, nodetls.Mode, error) {
 	m, err := c.mode()
-	if err != nil || m == transport.TLSOff {
+	if err != nil || m == nodetls.Off {
 		return nil, m, err
 	}
 	own, err := pki.Load(pki.Files{Cert: c.Cert, Key: c.Key, CA: c.CA}, pki.Options{Node: true, Log: log})
@@ -81,7 +81,7 @@ func (c TLS) Check() (string, error) {
 
 // security holds this node's TLS state and, on the meta leader, the TLS state that the other nodes report.
 type security struct {
-	tls *transport.TLS   // nil: off
+	tls *nodetls.TLS     // nil: off
 	own *pki.Credentials // nil: off
 	log *slog.Logger
 
@@ -96,7 +96,7 @@ func (n *Node) openTLS() error {
 	if err != nil || own == nil {
 		return err
 	}
-	s.own, s.tls = own, transport.NewTLS(own, mode, n.log, n.reg)
+	s.own, s.tls = own, nodetls.New(own, mode, n.log, n.reg)
 	promutil.With(n.reg).GaugeFunc("shardd_tls_certificate_expiry_timestamp_seconds",
 		"Time at which the node's certificate or its CA expires, whichever is earlier, in Unix seconds.",
 		func() float64 { return float64(own.Expires().Unix()) })

@@ -14,9 +14,9 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/transport"
 )
 
 // inPod gives the next start of a node the pod's name and a certificate.
@@ -129,7 +129,7 @@ func TestARemovalShutsOutTheEarlierCertificatesOfAPod(t *testing.T) {
 			}
 		}
 		wantAll(letIn)
-		stream := testutil.Result(transport.OpenBatch(ctx, old.conn, transport.ClassNode))(t)
+		stream := testutil.Result(rpc.OpenBatch(ctx, old.conn, rpc.ClassNode))(t)
 
 		// One node misses the removal, and learns of it later.
 		testutil.Must(t, ps[1].term())

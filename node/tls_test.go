@@ -16,8 +16,8 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
-	"github.com/shardd/shardd/transport"
 )
 
 // withTLS gives a node a certificate, and the test that of a principal.
@@ -37,7 +37,7 @@ func (p *proc) withTLS(ca *pkitest.CA, number base.StoreID, mode string) *proc {
 
 func dialAs(t *testing.T, f pki.Files) []grpc.DialOption {
 	t.Helper()
-	opts, err := transport.ClientTLS(f.CA, f.Cert, f.Key)
+	opts, err := rpc.ClientTLS(f.CA, f.Cert, f.Key)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +138,7 @@ func testOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
 		{"another node", ca.Node(3), nil, codes.Unauthenticated},
 		{"the node itself", ca.Node(2), nil, codes.NotFound}, // it has not joined
 		{"principal", ca.Client("ops"), func(ctx context.Context, cc *grpc.ClientConn) error {
-			s, err := transport.OpenBatch(ctx, cc, transport.ClassNode)
+			s, err := rpc.OpenBatch(ctx, cc, rpc.ClassNode)
 			if err == nil {
 				s.Close()
 			}
@@ -187,7 +187,7 @@ func testNodesWithAndWithoutTLSWorkTogether(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 3)
 	st := settled(t, ps[0], 3)
-	cluster, _ := transport.ParseCluster(st.ClusterId)
+	cluster, _ := base.ParseClusterID(st.ClusterId)
 	ca := pkitest.New(t, cluster)
 	l := newLedger(startSeed(t))
 	restart := func(p *proc, mode string) {

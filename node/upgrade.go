@@ -7,9 +7,10 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/nodetls"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
-	"github.com/shardd/shardd/transport"
 )
 
 // upgradeRemedy is what to do about a membership.OlderClusterError.
@@ -42,12 +43,12 @@ func (n *Node) askPeers(ident *engine.Ident) error {
 	first := membership.FirstStart{
 		Ident: ident, Join: n.cfg.Join, Own: []string{n.cfg.Advertise, n.cfg.Listen, boundAddr(n.lis)}, Logger: n.log,
 	}
-	ways := []*transport.TLS{n.secure.tls}
-	if n.secure.tls.Mode() == transport.TLSRequire { // the certificates may have come with this release, and the peers have none yet
+	ways := []*nodetls.TLS{n.secure.tls}
+	if n.secure.tls.Mode() == nodetls.Require { // the certificates may have come with this release, and the peers have none yet
 		ways = append(ways, nil)
 	}
 	for _, way := range ways {
-		conns := cluster.NewConnPool(append(transport.DialOptions(), way.DialOptionsVia(n.cfg.Dial)...))
+		conns := cluster.NewConnPool(append(rpc.DialOptions(), way.DialOptionsVia(n.cfg.Dial)...))
 		defer conns.Close()
 		first.Conns = append(first.Conns, conns)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/call/eventlog"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -91,7 +92,7 @@ func (m *member) wireStore() (err error) {
 		return err
 	}
 	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{
-		Buffer: transport.GetBuffer, IdleTimeout: cluster.IdleTimeout, Logger: log, Registerer: n.reg,
+		Buffer: rpc.GetBuffer, IdleTimeout: cluster.IdleTimeout, Logger: log, Registerer: n.reg,
 	})
 	m.store, err = shard.New(m.storeConfig())
 	if err != nil {

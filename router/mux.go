@@ -36,7 +36,7 @@ type OpenFunc func(ctx context.Context, to base.StoreID) (FrameStream, error)
 // MuxConfig holds the limits of a Mux; the zero value is useful.
 type MuxConfig struct {
 	// Buffer returns an empty buffer with a capacity of at least n bytes for a frame; its ownership goes to the stream.
-	// Default: plain allocation. Clients pass transport.GetBuffer.
+	// Default: plain allocation. Clients pass rpc.GetBuffer.
 	Buffer func(n int) []byte
 	// FrameBytes is where a frame is cut while more operations wait; one larger operation still goes out whole. Default
 	// 128 KiB.

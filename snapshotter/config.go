@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/governor"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Defaults of Config.
@@ -171,9 +171,9 @@ func clampLimit(bytesPerSecond uint64) uint64 {
 
 // DialOptions returns what a connection for snapshots needs: transport's options with a small window for the answers,
 // which are few and short. How much of the data may be on its way is the receiving server's window, a few MiB a stream
-// (transport.ServerOptions).
+// (rpcserver.Options).
 func DialOptions() []grpc.DialOption {
-	return append(transport.DialOptions(),
+	return append(rpc.DialOptions(),
 		grpc.WithInitialWindowSize(ackWindow),
 		grpc.WithInitialConnWindowSize(ackWindow),
 	)

@@ -22,9 +22,10 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/transport"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -208,7 +209,7 @@ func (h *host) start(o options) {
 		h.t.Fatal(err)
 	}
 	l := intake.Listen(raw, intake.Config{
-		Conns: 100, MessageBytes: transport.MaxMessageSize, MaxMessage: transport.MaxMessageSize, Node: func(string) bool { return true },
+		Conns: 100, MessageBytes: rpc.MaxMessageSize, MaxMessage: rpc.MaxMessageSize, Node: func(string) bool { return true },
 	})
 	cfg.Received = l.Received
 	h.addr = l.Addr().String()
@@ -216,7 +217,7 @@ func (h *host) start(o options) {
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	h.service, h.server = s, grpc.NewServer(transport.ServerOptions()...)
+	h.service, h.server = s, grpc.NewServer(rpcserver.Options()...)
 	s.Register(h.server)
 	h.wg.Go(func() {
 		if err := h.server.Serve(l); err != nil && !errors.Is(err, grpc.ErrServerStopped) { // Stop may come before Serve

@@ -18,7 +18,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/nodetls"
 )
 
 var (
@@ -317,7 +317,7 @@ func senderOf(m *engine.SnapshotMeta, f *sharddv1.SnapshotReserve) base.StoreID 
 
 // checkCaller fails if a call has the certificate of another node than it claims.
 func checkCaller(ctx context.Context, claimed base.StoreID) error {
-	if who := transport.CallerOf(ctx); who.Encrypted && !who.Covers(claimed) {
+	if who := nodetls.CallerOf(ctx); who.Encrypted && !who.Covers(claimed) {
 		return status.Errorf(codes.Unauthenticated,
 			"the snapshot claims to come from %s, but the sender has the certificate of %s", claimed, who.Identity)
 	}

@@ -77,7 +77,7 @@ func New(cfg Config) (*Service, error) {
 	return s, nil
 }
 
-// Register adds the snapshot service to a server made with transport.ServerOptions. Streams are accepted while Run runs;
+// Register adds the snapshot service to a server made with rpcserver.Options. Streams are accepted while Run runs;
 // before and after, senders are told to come again.
 func (s *Service) Register(r grpc.ServiceRegistrar) { sharddv1.RegisterSnapshotServiceServer(r, s) }
 

@@ -1,6 +1,8 @@
-// Package transport carries batches of Raft messages between stores, and raw frames between clients and nodes. It may drop
-// messages, and it never blocks the caller. It looks at a message's type only to choose a lane. It does not carry Raft
-// snapshots: package snapshotter streams those. What the Go client needs too is declared in internal/rpc (see shared.go).
+// Package transport carries batches of Raft messages between stores. It may drop messages, and it never blocks the caller. It
+// looks at a message's type only to choose a lane. It carries neither Raft snapshots, which package snapshotter streams, nor the
+// operations of clients (internal/rpc).
+//
+// Only Shardd uses this package. Its API can change in any release.
 //
 // # Lanes
 //
@@ -23,13 +25,6 @@
 // before, or has the same incarnation as another process (a copied data directory). The accepting side acknowledges pings, every
 // 256 KiB of frames, and any second in which bytes have arrived. So the dialing side detects a half-open connection
 // within seconds, but keeps a thin link however long a frame takes.
-//
-// # TLS
-//
-// The type TLS builds the gRPC options for both ends. A server tells TLS from plain text by the first byte. TLS runs below
-// package intake, which inspects the decrypted data. The certificate identifies the other end: handlers get the identity from
-// CallerOf, and a dialer sends a call or stream only to the intended node. These checks run when a connection or stream opens,
-// so the only cost per frame is encryption.
 //
 // # Buffers
 //

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
@@ -158,7 +159,7 @@ func TestALinkIsAliveForAsLongAsBytesMove(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			lis := intake.Listen(raw, intake.Config{Conns: 10, MaxMessage: MaxMessageSize, Node: func(string) bool { return true }})
+			lis := intake.Listen(raw, intake.Config{Conns: 10, MaxMessage: rpc.MaxMessageSize, Node: func(string) bool { return true }})
 			return startOn(t, b, id, lis, func(c *Config) {
 				c.Received, c.CompressMin, c.DialOptions = lis.Received, -1, []grpc.DialOption{grpc.WithContextDialer(host.Dial)}
 			}), host

@@ -15,8 +15,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
+	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/test/pkitest"
 )
 
 func TestStoreOfAnotherClusterIsRefused(t *testing.T) {
@@ -178,7 +181,7 @@ func dialRaw(t *testing.T, s *store) grpc.ClientStream {
 
 func dialLane(t *testing.T, s *store, lane laneKind) grpc.ClientStream {
 	t.Helper()
-	conn, err := grpc.NewClient(s.addr, DialOptions()...)
+	conn, err := grpc.NewClient(s.addr, rpc.DialOptions()...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -276,5 +279,34 @@ func TestGarbageIsRefusedAndHarmsNobody(t *testing.T) {
 	sendUntil(t, one, two, voteMsg(1))
 	if got := two.rec.stepped(); len(got) == 0 || got[0].FromStore != 1 {
 		t.Error("garbage was stepped")
+	}
+}
+
+func TestAStoreSpeaksOnlyForTheNodeOfItsCertificate(t *testing.T) {
+	ca := pkitest.New(t, testCluster)
+	b := newBook()
+	with := func(f pki.Files) (func(*Config), grpc.ServerOption) {
+		creds, err := pki.Load(f, pki.Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		own := nodetls.New(creds, nodetls.Require, nil, nil)
+		return func(c *Config) { c.DialOptions = own.DialOptions() }, own.ServerOptions()[0]
+	}
+	edit, creds := with(ca.Node(2))
+	two := start(t, b, 2, "", edit, creds)
+	edit, creds = with(ca.Node(1))
+	one := start(t, b, 1, "", edit, creds)
+	sendUntil(t, one, two, appendMsg(1, 1, []byte("x")))
+	sendUntil(t, one, two, voteMsg(2))
+
+	edit, creds = with(ca.Node(7))
+	liar := start(t, b, 3, "", edit, creds)
+	liar.tr.Send(2, []raftwire.RaftMessage{voteMsg(3)})
+	untilMetric(t, "the refusal by the one that is dialled", two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedCertificate.String()))
+	two.tr.Send(3, []raftwire.RaftMessage{voteMsg(4)})
+	untilMetric(t, "the refusal by the one that dials", two.tr.metrics.refusals.WithLabelValues("dialler", RefusedWrongID.String()))
+	if two.rec.has(voteMsg(3).Msg.Type, 3) || len(liar.rec.stepped()) != 0 {
+		t.Error("messages passed between a store and one with another's certificate")
 	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
@@ -207,7 +208,7 @@ func startOn(t testing.TB, b *book, id base.StoreID, lis net.Listener, edit func
 		b.set(id, s.addr)
 	}
 	s.tr = New(cfg)
-	s.srv = grpc.NewServer(append(ServerOptions(), opts...)...)
+	s.srv = grpc.NewServer(append(rpcserver.Options(), opts...)...)
 	s.tr.Register(s.srv)
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup

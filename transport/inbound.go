@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -15,11 +16,12 @@ import (
 
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
 )
 
-// Register adds the peer service to a server made with ServerOptions. Streams are accepted while Run runs; before and
+// Register adds the peer service to a server made with rpcserver.Options. Streams are accepted while Run runs; before and
 // after, peers are told to come again.
 func (t *Transport) Register(r grpc.ServiceRegistrar) {
 	handler := func(lane laneKind) grpc.StreamHandler {
@@ -111,7 +113,7 @@ func (t *Transport) greet(in *inbound, ss grpc.ServerStream) error {
 		ref := &refusal{reason: RefusedProtocol, text: err.Error()}
 		return t.refuse(in, ss, ref)
 	}
-	if who := CallerOf(ss.Context()); who.Encrypted && !who.Covers(in.peer.store) {
+	if who := nodetls.CallerOf(ss.Context()); who.Encrypted && !who.Covers(in.peer.store) {
 		return t.refuse(in, ss, &refusal{reason: RefusedCertificate, text: fmt.Sprintf(
 			"the peer claims to be %s but has the certificate of %s", in.peer.store, who.Identity)})
 	}
@@ -256,4 +258,10 @@ func (t *Transport) refusedInbound(in *inbound, h frameHeader, body []byte) erro
 		t.cfg.Fenced(e)
 	}
 	return nil
+}
+
+// FromNode reports whether a node, not a client, opens the stream with this path: one of raft messages, or of operations
+// that it forwards.
+func FromNode(path string) bool {
+	return strings.HasPrefix(path, "/"+peerService+"/") || path == "/"+rpc.OpsService+"/Node"
 }

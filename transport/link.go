@@ -110,7 +110,7 @@ func (k *link) handshake(ctx context.Context) error {
 	desc := &grpc.StreamDesc{StreamName: l.kind.method(), ClientStreams: true, ServerStreams: true}
 	var err error
 	var other error // gRPC keeps only its text
-	only := rpc.OnlyTo(l.peer, func(got Identity) error {
+	only := rpc.OnlyTo(l.peer, func(got rpc.Identity) error {
 		other = k.vetCertificate(got)
 		return other
 	})
@@ -141,8 +141,8 @@ func (k *link) handshake(ctx context.Context) error {
 }
 
 // vetCertificate refuses a node whose certificate is not the peer's, before anything is sent.
-func (k *link) vetCertificate(got Identity) error {
-	if want := (Identity{Cluster: k.lane.t.cfg.Cluster, Node: k.lane.peer}); rpc.Matches(want, got) {
+func (k *link) vetCertificate(got rpc.Identity) error {
+	if want := (rpc.Identity{Cluster: k.lane.t.cfg.Cluster, Node: k.lane.peer}); rpc.Matches(want, got) {
 		return nil
 	}
 	e := &RefusedError{Peer: k.lane.peer, Addr: k.addr, Reason: RefusedWrongID, Text: "the peer has the certificate of " + got.String()}

@@ -21,6 +21,9 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 )
 
+// linkPing is the period of gRPC's pings. Links ping on their own, faster and in step with the process's other ticks.
+const linkPing = time.Hour
+
 // Handler takes what arrives. shard.Store satisfies it. The methods are called from the transport's goroutines, never
 // from within Send, and must not block.
 type Handler interface {
@@ -140,7 +143,7 @@ func New(cfg Config) *Transport {
 	cfg = cfg.withDefaults()
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, metrics: newMetrics(cfg.Registerer), process: rand.Uint64(),
-		dial:    slices.Concat(DialOptions(), []grpc.DialOption{rpc.Keepalive(linkPing)}, cfg.DialOptions),
+		dial:    slices.Concat(rpc.DialOptions(), []grpc.DialOption{rpc.Keepalive(linkPing)}, cfg.DialOptions),
 		reports: reports{wake: make(chan struct{}, 1)},
 		beats:   make(chan struct{}, 1),
 	}

@@ -22,10 +22,10 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node"
-	"github.com/shardd/shardd/transport"
 )
 
 // The backup has the rows k000 to k399 in four shards. Odd ones expire in an hour, and versions are ahead of the clock.
@@ -208,7 +208,7 @@ func stageOnOne(t *testing.T, onLeader bool) {
 	files, err := json.Marshal(f.manifest.Files())
 	f.must(err)
 	peer := func(n *clienttest.Node) pb.RestorePeerServiceClient {
-		cc, err := grpc.NewClient(n.Addr(), append(transport.DialOptions(), grpc.WithContextDialer(f.Dial))...)
+		cc, err := grpc.NewClient(n.Addr(), append(rpc.DialOptions(), grpc.WithContextDialer(f.Dial))...)
 		f.must(err)
 		t.Cleanup(func() { cc.Close() })
 		return pb.NewRestorePeerServiceClient(cc)

@@ -13,8 +13,8 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/transport"
 )
 
 // What snapshots of all shards cost the writers of three nodes, and how many attempts succeed. Clients put values of 1 KiB into random
@@ -59,7 +59,7 @@ type snapshotRun struct {
 
 func newSnapshotRun(t *testing.T, shards int) *snapshotRun {
 	p := startPutCluster(t, shards, nil)
-	cc, err := grpc.NewClient(p.c.Addrs()[0], transport.DialOptions()...)
+	cc, err := grpc.NewClient(p.c.Addrs()[0], rpc.DialOptions()...)
 	testutil.Must(t, err)
 	t.Cleanup(func() { cc.Close() })
 	return &snapshotRun{putCluster: p, views: sharddv1.NewViewServiceClient(cc), times: make(map[string][]time.Duration)}

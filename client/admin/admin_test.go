@@ -15,9 +15,9 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testcluster"
-	"github.com/shardd/shardd/transport"
 )
 
 // fake answers as a test sets it: fail for every call, silent until the caller gives up.
@@ -83,7 +83,7 @@ func (nw network) startAt(t *testing.T, addr string, f sharddv1.AdminServiceServ
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := grpc.NewServer(transport.ServerOptions()...)
+	s := grpc.NewServer(rpcserver.Options()...)
 	sharddv1.RegisterAdminServiceServer(s, f)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(lis) }()

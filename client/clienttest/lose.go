@@ -16,7 +16,7 @@ import (
 const (
 	frameHeaderSize   = 9 // of HTTP/2: u24 length, u8 type, u8 flags, u32 stream
 	messageHeaderSize = 5 // of gRPC: u8 compressed, u32 length
-	// greeting starts the first message in each direction of a stream of operations; see package transport.
+	// greeting starts the first message in each direction of a stream of operations; see package rpc.
 	greeting = "SHARDOPS"
 )
 

@@ -19,8 +19,8 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/transport"
 )
 
 // fakeCluster answers the calls about jobs. What becomes of a job is told by its shard: 13 fails, 14 is cancelled by
@@ -288,7 +288,7 @@ func serveFake(t *testing.T, lis net.Listener) string {
 
 // serveAdmin serves an admin service until the test ends and returns its address.
 func serveAdmin(t *testing.T, lis net.Listener, service sharddv1.AdminServiceServer) string {
-	s := grpc.NewServer(transport.ServerOptions()...)
+	s := grpc.NewServer(rpcserver.Options()...)
 	sharddv1.RegisterAdminServiceServer(s, service)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(lis) }()

@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // leaveLocks prepares a part in the only user shard of a single node, as a coordinator would that then hangs.
@@ -29,18 +29,18 @@ func leaveLocks(at site, addr string, steps ...wire.Sub) {
 	for _, s := range steps {
 		part.Steps = s.Append(part.Steps)
 	}
-	cc, err := grpc.NewClient("passthrough:///"+addr, append(transport.DialOptions(), grpc.WithContextDialer(at.Dial))...)
+	cc, err := grpc.NewClient("passthrough:///"+addr, append(rpc.DialOptions(), grpc.WithContextDialer(at.Dial))...)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer cc.Close()
-	s, err := transport.OpenBatch(t.Context(), cc, transport.ClassNode)
+	s, err := rpc.OpenBatch(t.Context(), cc, rpc.ClassNode)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
 	op := wire.Op{Code: wire.OpPrepare, Shard: 2, Version: 1, Req: 1, Timeout: 60_000, Key: base.UserStart(), Value: part.Encode()}
-	if err := s.Send(op.Append(transport.GetBuffer(op.Size()))); err != nil {
+	if err := s.Send(op.Append(rpc.GetBuffer(op.Size()))); err != nil {
 		t.Fatal(err)
 	}
 	var a wire.Answer

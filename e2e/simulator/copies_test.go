@@ -14,9 +14,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/node"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -140,7 +140,7 @@ func (c *copies) write() {
 
 // putAt sends a put to one node, as a load balancer does.
 func (c *copies) putAt(ctx context.Context, m *member, key string) error {
-	cc, err := grpc.NewClient("passthrough:///"+m.Addr(), append(transport.DialOptions(), grpc.WithContextDialer(c.machines.Dial))...)
+	cc, err := grpc.NewClient("passthrough:///"+m.Addr(), append(rpc.DialOptions(), grpc.WithContextDialer(c.machines.Dial))...)
 	if err != nil {
 		return err
 	}

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Ports is how a program without the Go client reaches a cluster. Each call goes to a random node, on a new connection.
@@ -87,5 +87,5 @@ func isNotDone(err error) bool {
 		var body struct{ Outcome string }
 		return json.Unmarshal(e.body, &body) == nil && body.Outcome == "NOT_DONE"
 	}
-	return transport.OutcomeIn(err) == transport.NotDone
+	return rpc.OutcomeIn(err) == rpc.NotDone
 }

@@ -6,11 +6,11 @@ import (
 	"math"
 	"slices"
 
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/internal/counts"
 	"github.com/shardd/shardd/keyspace/internal/versions"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/transport"
 )
 
 // Keys is where a View finds the keys of a keyspace.
@@ -238,7 +238,7 @@ func (v *View) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int6
 }
 
 // MaxReplyBytes bounds the response to a write. It leaves room for the other replies in a message between two nodes.
-const MaxReplyBytes = transport.MaxMessageSize - 512<<10
+const MaxReplyBytes = rpc.MaxMessageSize - 512<<10
 
 var errTooManyValues = budget.TooLarge("an operation of a write may read at most %d MiB of values: read the "+
 	"keys in a separate request, or delete them without prev_kv", MaxReplyBytes>>20)

@@ -8,10 +8,10 @@ import (
 	"iter"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // Replica is a replica on this node, for as long as it keeps its range. It serves the rows that it has applied, and asks no other
@@ -124,8 +124,8 @@ func (r *Replica) readPage(ctx context.Context, span wire.Span, limit int, rever
 	}
 	read := func(maxBytes int) scanqueue.Result {
 		op.Arg = wire.ScanArg(uint32(limit), uint32(cmp.Or(maxBytes, pageBytes)))
-		buf := transport.GetBuffer(pageBytes + pageBytes/8)
-		defer transport.PutBuffer(buf)
+		buf := rpc.GetBuffer(pageBytes + pageBytes/8)
+		defer rpc.PutBuffer(buf)
 		var a wire.Answer
 		a, err = r.do(op, buf)
 		a.Payload = bytes.Clone(a.Payload)

@@ -12,9 +12,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
-	"github.com/shardd/shardd/transport"
 )
 
 // NotLeaderError says that a node does not lead a shard. Leader is 0 if that node knows no leader.
@@ -128,14 +128,14 @@ func unlessRepeatable(req any, who string, at *peer.Peer, err error) error {
 	if rpcpolicy.MayRetry(req) || !mayHaveArrived(at, err) {
 		return nil
 	}
-	return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown, fmt.Sprintf(
+	return rpc.WithOutcome(codes.Unknown, rpc.OutcomeUnknown, fmt.Sprintf(
 		"%s, may have executed the request, so check before you retry it: %s", who, status.Convert(err).Message()))
 }
 
 // mayHaveArrived reports whether an RPC that failed with Unavailable may have taken effect. That is the case if gRPC has
 // handed the RPC to a connection, which sets the peer, and the receiver has not said that it did nothing.
 func mayHaveArrived(at *peer.Peer, err error) bool {
-	return at.Addr != nil && transport.OutcomeIn(err) != transport.NotDone
+	return at.Addr != nil && rpc.OutcomeIn(err) != rpc.NotDone
 }
 
 // CallMetaLeader runs an RPC of AdminService on the meta leader: it calls local if this node leads, and otherwise forwards the
@@ -159,7 +159,7 @@ func CallMetaLeader[Req, Resp any](
 			return local(ctx, req)
 		}
 		if caller.IsForwarded(ctx) {
-			return resp, transport.WithOutcome(codes.Unavailable, transport.NotDone,
+			return resp, rpc.WithOutcome(codes.Unavailable, rpc.NotDone,
 				fmt.Sprintf("%s does not lead the meta shard; the leader is %s", meta.self, lead))
 		}
 		if addr, ok := ps.Book.Addr(lead); ok {

@@ -14,8 +14,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/memnet"
-	"github.com/shardd/shardd/transport"
 )
 
 func TestTheLeaderIsFoundByHints(t *testing.T) {
@@ -92,13 +93,13 @@ func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, b := grpc.NewServer(transport.ServerOptions()...), &breaker{}
+	s, b := grpc.NewServer(rpcserver.Options()...), &breaker{}
 	b.stop = s.Stop
 	pb.RegisterAdminServiceServer(s, b)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(lis) }()
 	dial := grpc.WithContextDialer(network.NewHost("caller").Dial)
-	cc, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(transport.DialOptions(), dial)...)
+	cc, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(rpc.DialOptions(), dial)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -112,13 +113,13 @@ func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 		}
 		return at, err
 	}
-	b.refuse = transport.WithOutcome(codes.Unavailable, transport.NotDone, "elsewhere")
+	b.refuse = rpc.WithOutcome(codes.Unavailable, rpc.NotDone, "elsewhere")
 	if at, err := call(); unlessRepeatable(start, "n2", &at, err) != nil {
 		t.Errorf("refused with %v: not repeated", err)
 	}
 	b.refuse = nil
 	at, err := call()
-	if end := unlessRepeatable(start, "n2", &at, err); status.Code(end) != codes.Unknown || transport.OutcomeIn(end) != transport.OutcomeUnknown {
+	if end := unlessRepeatable(start, "n2", &at, err); status.Code(end) != codes.Unknown || rpc.OutcomeIn(end) != rpc.OutcomeUnknown {
 		t.Errorf("broke off with %v: %v, want that it may have begun", err, end)
 	}
 	if end := unlessRepeatable(plan, "n2", &at, err); end != nil {

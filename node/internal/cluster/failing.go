@@ -11,7 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Any node forwards requests to any leader, so requests use far more links than those between neighbours. Probing them all would
@@ -49,7 +49,7 @@ func (f *failedAddrs) all() map[string]bool {
 // gotNoResponse reports whether a call may have failed because of its link. Only the other node gives an error an outcome.
 func gotNoResponse(err error) bool {
 	code := status.Code(err)
-	return (code == codes.Unavailable || code == codes.DeadlineExceeded) && transport.OutcomeIn(err) == ""
+	return (code == codes.Unavailable || code == codes.DeadlineExceeded) && rpc.OutcomeIn(err) == ""
 }
 
 // noteFailure records that a request to a node has got no response.

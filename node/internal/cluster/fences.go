@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -72,7 +73,7 @@ func RemovedStatus(id base.StoreID) error {
 
 // ExitIfRemoved stops this node if err is a RemovedStatus. One response is enough, because only an operator removes nodes.
 func (f *Fences) ExitIfRemoved(err error) {
-	if status.Code(err) == codes.PermissionDenied && transport.OutcomeIn(err) == "" {
+	if status.Code(err) == codes.PermissionDenied && rpc.OutcomeIn(err) == "" {
 		f.Peers.Exit(engine.ExitOtherStore, errors.New(status.Convert(err).Message()))
 	}
 }

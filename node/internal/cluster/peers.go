@@ -19,9 +19,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // IdleTimeout is the time after which a node closes a connection or a stream to another node that it has not used.
@@ -33,17 +33,17 @@ type ConnPool struct {
 	failed  failedAddrs
 
 	mu     sync.Mutex
-	open   map[string]*transport.Conn
+	open   map[string]*rpc.Conn
 	closed bool
 }
 
 // NewConnPool returns an empty pool.
 func NewConnPool(options []grpc.DialOption) *ConnPool {
-	return &ConnPool{Options: options, open: make(map[string]*transport.Conn)}
+	return &ConnPool{Options: options, open: make(map[string]*rpc.Conn)}
 }
 
 // To returns the connection to an address, without waiting until it is established.
-func (c *ConnPool) To(addr string) (*transport.Conn, error) {
+func (c *ConnPool) To(addr string) (*rpc.Conn, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
@@ -62,7 +62,7 @@ func (c *ConnPool) To(addr string) (*transport.Conn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
-	c.open[addr] = transport.NewConn(addr, cc)
+	c.open[addr] = rpc.NewConn(addr, cc)
 	return c.open[addr], nil
 }
 
@@ -137,11 +137,11 @@ type PeersConfig struct {
 // Peers calls the other nodes of the cluster by their id.
 //
 // Another node may have taken over an address. Every RPC therefore names the cluster and the node that it is meant for,
-// and any other node rejects it (see transport.Doorman). The rejection says which node is at the address, and Peers
+// and any other node rejects it (see rpcserver.Doorman). The rejection says which node is at the address, and Peers
 // corrects the address book from it.
 type Peers struct {
 	PeersConfig
-	caller      *transport.Caller
+	caller      *rpc.Caller
 	identifying sync.Map // the addresses for which Identify has a request in flight
 	lastReport  atomic.Int64
 }
@@ -155,7 +155,7 @@ type Contact struct {
 // NewPeers returns the Peers of a node.
 func NewPeers(cfg PeersConfig) *Peers {
 	ps := &Peers{PeersConfig: cfg}
-	ps.caller = transport.NewCaller(cfg.Self.Cluster, func(e *transport.MisdirectedError) {
+	ps.caller = rpc.NewCaller(cfg.Self.Cluster, func(e *rpc.MisdirectedError) {
 		ps.Misdirected.Inc()
 		if e.Got.Cluster == ps.Self.Cluster {
 			ps.Identify(e.Addr)
@@ -221,7 +221,7 @@ func (ps *Peers) dial(pool *ConnPool, id base.StoreID) (grpc.ClientConnInterface
 	return ps.caller.To(cc, id), nil
 }
 
-func (ps *Peers) conn(pool *ConnPool, id base.StoreID) (*transport.Conn, error) {
+func (ps *Peers) conn(pool *ConnPool, id base.StoreID) (*rpc.Conn, error) {
 	addr, ok := ps.Book.Addr(id)
 	if !ok {
 		return nil, fmt.Errorf("address of %s is unknown", id)
@@ -260,7 +260,7 @@ func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (router.FrameS
 	if cc.GetState() == connectivity.TransientFailure {
 		cc.ResetConnectBackoff() // helps the next attempt; router.Mux has a backoff of its own
 	}
-	stream, err := transport.OpenBatch(ctx, ps.caller.To(cc, to), transport.ClassNode)
+	stream, err := rpc.OpenBatch(ctx, ps.caller.To(cc, to), rpc.ClassNode)
 	if err != nil {
 		ps.noteFailure(to) // the pool does not see a timeout, because router.Mux cancels the call
 		return nil, err

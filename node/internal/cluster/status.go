@@ -9,10 +9,10 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // DirectoryStatus converts an error of placement.Directory to a gRPC status.
@@ -35,7 +35,7 @@ func DirectoryStatus(err error) error {
 // NotBegun marks an Unavailable status as safe to retry. Use it where an RPC fails before it has changed anything.
 func NotBegun(err error) error {
 	if s := status.Convert(err); s.Code() == codes.Unavailable {
-		return transport.WithOutcome(codes.Unavailable, transport.NotDone, s.Message())
+		return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, s.Message())
 	}
 	return err
 }
@@ -43,7 +43,7 @@ func NotBegun(err error) error {
 // WriteStatus is like DirectoryStatus for a write to the meta shard that is not idempotent.
 func WriteStatus(err error) error {
 	if errors.Is(err, router.ErrAmbiguous) {
-		return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown,
+		return rpc.WithOutcome(codes.Unknown, rpc.OutcomeUnknown,
 			"the request may have taken effect, so check before you retry it: "+err.Error())
 	}
 	return NotBegun(DirectoryStatus(err))

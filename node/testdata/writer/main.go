@@ -27,9 +27,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // write is a client's request and its result.
@@ -64,13 +64,13 @@ func run(certs string, addrs, args []string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	// Only nodes may send a Prepare.
-	tls, err := transport.ClientTLS(filepath.Join(certs, "ca.crt"), filepath.Join(certs, "node-1.crt"), filepath.Join(certs, "node-1.key"))
+	tls, err := rpc.ClientTLS(filepath.Join(certs, "ca.crt"), filepath.Join(certs, "node-1.crt"), filepath.Join(certs, "node-1.key"))
 	if err != nil {
 		return err
 	}
 	var c cluster
 	for _, addr := range addrs {
-		cc, err := grpc.NewClient("passthrough:///"+addr, append(transport.DialOptions(), tls...)...)
+		cc, err := grpc.NewClient("passthrough:///"+addr, append(rpc.DialOptions(), tls...)...)
 		if err != nil {
 			return err
 		}
@@ -93,7 +93,7 @@ func run(certs string, addrs, args []string) error {
 }
 
 func (c cluster) open(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
-	return transport.OpenBatch(ctx, c[to-1], transport.ClassNode)
+	return rpc.OpenBatch(ctx, c[to-1], rpc.ClassNode)
 }
 
 // Lookup implements router.Directory.

@@ -17,7 +17,6 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/transport"
 )
 
 // Retryable reports whether the same request may succeed at another node, or later at the same node.
@@ -45,7 +44,7 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 	switch {
 	case errors.Is(err, client.ErrNotFound), errors.Is(err, admin.ErrNotFound):
 		code = cli.ExitNotFound
-	case errors.Is(err, client.ErrDenied) && transport.CertificateRefused(err):
+	case errors.Is(err, client.ErrDenied) && rpc.CertificateRefused(err):
 		return o.Unreachable(err)
 	case errors.Is(err, client.ErrDenied), DeniedByRules(err):
 		code = cli.ExitDenied
@@ -142,7 +141,7 @@ func (o *Conn) whyUnreachable(err error) error {
 	if what, next := o.credentials.mismatch(text); what != "" && responded {
 		said = append(said, what)
 	} else if what != "" {
-		if transport.CertificateRefused(errors.New(text)) {
+		if rpc.CertificateRefused(errors.New(text)) {
 			return cli.Fail(cli.ExitDenied, next, "%s", what)
 		}
 		return cli.Fail(cli.ExitUnreachable, next, "%s", what)

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/transport"
 )
 
 // Identity is who made a call or opened a stream, as far as the connection or a token proves it.
@@ -60,7 +60,7 @@ func (c Identity) Name() string {
 
 // Of returns who is at the other end of the connection of a call. It does not look at tokens.
 func Of(ctx context.Context) Identity {
-	who := transport.CallerOf(ctx)
+	who := nodetls.CallerOf(ctx)
 	c := Identity{Principal: who.Principal, Node: who.Node, Pod: who.Pod, Encrypted: who.Encrypted}
 	if who.Certificate != nil {
 		c.Serial = pki.Serial(who.Certificate)

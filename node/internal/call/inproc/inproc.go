@@ -22,7 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Header is an HTTP header that becomes metadata.
@@ -114,7 +114,7 @@ type Spilled interface {
 
 // Conn is the grpc.ClientConnInterface of one HTTP request. It returns the errors of handlers unchanged.
 //
-// A large response (a *transport.Held or a Spilled) counts against the node's memory until the caller asks for the next response
+// A large response (a *rpc.Held or a Spilled) counts against the node's memory until the caller asks for the next response
 // or calls Close. Calls may be concurrent only if their responses are never of these types.
 type Conn struct {
 	// Peer is the peer that handlers see. It may be changed before the first call.
@@ -200,7 +200,7 @@ func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
 	case Spilled:
 		c.release, c.spilled, c.spilledType = resp.Release, resp, reply.ProtoReflect().Type()
 		return nil
-	case *transport.Held:
+	case *rpc.Held:
 		c.release = resp.Gone
 		return resp.Message
 	}

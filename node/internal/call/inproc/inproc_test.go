@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // healthBridge returns a Bridge to gRPC's health service, which has a unary method and a stream.
@@ -93,7 +93,7 @@ func TestAResponseIsHeldUntilTheClientHasFinishedWithIt(t *testing.T) {
 			err := s.RecvMsg(&healthpb.HealthCheckRequest{})
 			for err == nil {
 				sent++
-				err = s.SendMsg(&transport.Held{Message: &healthpb.HealthCheckResponse{}, Gone: func() { gone++ }})
+				err = s.SendMsg(&rpc.Held{Message: &healthpb.HealthCheckResponse{}, Gone: func() { gone++ }})
 			}
 			return err
 		})})

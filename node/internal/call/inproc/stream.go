@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // NewStream implements grpc.ClientConnInterface. The handler runs in its own goroutine, so a client that does not read never keeps
@@ -115,7 +115,7 @@ func (p serverEnd) SendMsg(m any) error {
 		switch unsent := m.(type) {
 		case Spilled:
 			unsent.Release()
-		case *transport.Held:
+		case *rpc.Held:
 			unsent.Gone()
 		}
 	}

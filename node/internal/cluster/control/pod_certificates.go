@@ -8,10 +8,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/transport"
 )
 
 // The meta leader decides which certificates of a pod a removal shuts out. pki.Removals says why that is needed.
@@ -19,7 +19,7 @@ import (
 // noteCertificate records when the certificate of a reporting node was issued, if that names a pod.
 func (r *Receiver) noteCertificate(ctx context.Context, id base.StoreID) error {
 	var issued uint64
-	if who := transport.CallerOf(ctx); who.Pod != "" {
+	if who := nodetls.CallerOf(ctx); who.Pod != "" {
 		issued = pki.Issued(who.Certificate)
 	} else if id == r.Peers.Self.Store { // the leader reports without a connection
 		issued = r.OwnIssued()

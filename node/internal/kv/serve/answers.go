@@ -14,8 +14,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/budget"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
-	"github.com/shardd/shardd/transport"
 )
 
 // answerBudget bounds the memory that unary reads (Get, MultiGet, Scan) use together. Each builds a response of up to some MiB, and
@@ -103,7 +103,7 @@ func (h *heldAnswer) admit(ctx context.Context) error {
 		why = fmt.Sprintf("other responses to %s are using all %d bytes allowed for one principal: read responses sooner, or "+
 			"make fewer concurrent calls", h.principal, h.account.Held())
 	}
-	return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why)
+	return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, why)
 }
 
 // park releases the memory of a read that has no result yet.
@@ -208,7 +208,7 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 	h.memory.Force(int64(size))
 	h.scan.Release()
 	hold := budget.HoldUntilRead(a.readerAt(from), h.memory.Release)
-	return &transport.Held{Message: m, Gone: hold.Release, Call: ctx}, nil
+	return &rpc.Held{Message: m, Gone: hold.Release, Call: ctx}, nil
 }
 
 // readerAt describes the client at an address. A client on a slow link keeps its connection for as long as that accepts bytes.

@@ -11,18 +11,18 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // get passes a Get through the budget. Its result of 1 MiB arrives after a delay, and stays unread until Gone is called.
-func (a *answerBudget) get(ctx context.Context, delay time.Duration) (*transport.Held, error) {
+func (a *answerBudget) get(ctx context.Context, delay time.Duration) (*rpc.Held, error) {
 	resp, err := a.unary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: pb.KVService_Get_FullMethodName}, func(context.Context, any) (any, error) {
 		time.Sleep(delay)
 		return &pb.GetResponse{Value: make([]byte, 1<<20-4)}, nil
 	})
-	held, _ := resp.(*transport.Held)
+	held, _ := resp.(*rpc.Held)
 	return held, err
 }
 

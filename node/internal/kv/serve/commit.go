@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // Transactions of the unary API work as Update and View of the Go client do (docs/design/atomic.md#transactions). The caller
@@ -114,7 +114,7 @@ func commitFailed(reads router.ReadSet, a *wire.Answer) error {
 }
 
 func aborted(what string) error {
-	return transport.WithOutcome(codes.Aborted, transport.NotDone,
+	return rpc.WithOutcome(codes.Aborted, rpc.NotDone,
 		what+" has changed since it was read: run the transaction again from its first read")
 }
 

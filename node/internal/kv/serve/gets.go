@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // readNow is the fast path of Get. It answers the Gets of a frame that need not wait for anything, and sends the answers. It returns
@@ -22,7 +22,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 			continue
 		}
 		if buf == nil {
-			buf = transport.GetBuffer(2 * answerFrame) // the last answer may reach over the cut
+			buf = rpc.GetBuffer(2 * answerFrame) // the last answer may reach over the cut
 		}
 		at, timed := len(buf), sampleDue
 		if timed {
@@ -50,7 +50,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 			return left, err
 		}
 	} else if buf != nil {
-		transport.PutBuffer(buf)
+		rpc.PutBuffer(buf)
 	}
 	if sample.ended != 0 {
 		st.srv.gets.note(sample.ended - sample.began)
@@ -169,7 +169,7 @@ func (st *opStream) runGets() {
 
 // runGet returns the whole answer. A Get that nobody waits for any more leaves the disk to the others.
 func (st *opStream) runGet(op *wire.Op, until time.Duration) (answer []byte, took time.Duration) {
-	srv, buf := st.srv, transport.GetBuffer(getBuffer)
+	srv, buf := st.srv, rpc.GetBuffer(getBuffer)
 	from := srv.cfg.Clock.Boot()
 	if from >= until {
 		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the get timed out waiting for the disk")}

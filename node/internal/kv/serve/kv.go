@@ -16,9 +16,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -253,7 +253,7 @@ func appendSteps(buf []byte, steps []*pb.BatchStep) ([]byte, error) {
 // notDone is the status of a call that has changed nothing. kv.proto promises an outcome with every error, so this service
 // makes no status without one.
 func notDone(code codes.Code, format string, args ...any) error {
-	return transport.WithOutcome(code, transport.NotDone, fmt.Sprintf(format, args...))
+	return rpc.WithOutcome(code, rpc.NotDone, fmt.Sprintf(format, args...))
 }
 
 func invalid(format string, args ...any) error {
@@ -434,7 +434,7 @@ parts:
 			}
 		}
 		if size > pageBytes && !req.Paged && !held.grow(2*pageBytes) {
-			return nil, transport.WithOutcome(codes.ResourceExhausted, transport.NotDone,
+			return nil, rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone,
 				"the node has no memory for so many values in one response: set paged")
 		}
 		at += n
@@ -468,16 +468,16 @@ func cutoffOf(ctx context.Context) *router.Cutoff {
 func statusOf(err error) error {
 	switch {
 	case errors.Is(err, router.ErrAmbiguous):
-		return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown,
+		return rpc.WithOutcome(codes.Unknown, rpc.OutcomeUnknown,
 			"the write may have happened, or may happen yet: read before writing again: "+err.Error())
 	case errors.Is(err, router.ErrDenied):
-		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, err.Error())
+		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, err.Error())
 	case errors.Is(err, router.ErrInvalid), errors.Is(err, router.ErrCrossShard):
-		return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, err.Error())
+		return rpc.WithOutcome(codes.InvalidArgument, rpc.NotDone, err.Error())
 	case errors.Is(err, router.ErrOverloaded), errors.Is(err, router.ErrDiskFull):
-		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, err.Error())
+		return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, err.Error())
 	}
-	return transport.WithOutcome(codes.Unavailable, transport.NotDone, err.Error())
+	return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, err.Error())
 }
 
 // partlyDone is the status of a DeleteRange that ended behind its first shards.
@@ -486,6 +486,6 @@ func partlyDone(shards int, err error) error {
 		return statusOf(err)
 	}
 	s := status.Convert(statusOf(err))
-	return transport.WithOutcome(codes.Unknown, transport.PartlyDone,
+	return rpc.WithOutcome(codes.Unknown, rpc.PartlyDone,
 		fmt.Sprintf("the first %d shards of the range are done, but the next shard failed (some later shards may be done too): %s", shards, s.Message()))
 }

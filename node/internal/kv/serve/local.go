@@ -12,11 +12,11 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // Sender is the Sender of the node's own router. Operations for this node go straight to the store, others to the batched
@@ -166,7 +166,7 @@ func (r *localRead) run() {
 		r.respond(buf)
 		return
 	}
-	r.respond(r.l.store.Read(&r.op, transport.GetBuffer(getBuffer)))
+	r.respond(r.l.store.Read(&r.op, rpc.GetBuffer(getBuffer)))
 }
 
 // respond ends the read with an encoded response, or has it run again once a lock or an expired row is gone. It does not block.
@@ -175,7 +175,7 @@ func (r *localRead) respond(buf []byte) {
 	if _, err := wire.DecodeAnswer(bytes.Clone(buf), &out); err != nil {
 		out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
 	}
-	transport.PutBuffer(buf)
+	rpc.PutBuffer(buf)
 	if out.Flags&wire.FlagLocked == 0 {
 		r.done(out, nil)
 		return

@@ -9,10 +9,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/promutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/traffic"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // metrics tell of operation streams.
@@ -57,7 +57,7 @@ func unaryKind(method string) (traffic.Kind, bool) {
 
 // meter returns the meter for the operations of a stream. It is nil for the stream of a node, which has counted them itself.
 func (st *opStream) meter() *traffic.Meter {
-	if st.class != transport.ClassClient {
+	if st.class != rpc.ClassClient {
 		return nil
 	}
 	return st.srv.cfg.Traffic

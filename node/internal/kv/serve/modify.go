@@ -10,9 +10,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // modifyStep converts a step of the gRPC API. The table in package wire maps the field that is set to an operation.
@@ -41,7 +41,7 @@ func stepFailed(f wire.Failure, version uint64) error {
 	if f.Cause != wire.CauseCondition {
 		return invalid("step %d: %s", f.Step, f.Cause)
 	}
-	return transport.WithOutcome(codes.FailedPrecondition, transport.NotDone,
+	return rpc.WithOutcome(codes.FailedPrecondition, rpc.NotDone,
 		fmt.Sprintf("step %d does not hold: %s", f.Step, describeVersion(version)))
 }
 

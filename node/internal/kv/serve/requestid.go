@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // Request ids make the writes of KVService idempotent (docs/design/atomic.md#request-ids). The node that receives a call keeps
@@ -84,7 +84,7 @@ func unsettled(err error) error {
 	if errors.Is(err, router.ErrAmbiguous) {
 		text = "the write may have happened, or may happen yet: repeat the request with the same id: " + err.Error()
 	}
-	return transport.WithOutcome(status.Code(statusOf(err)), transport.OutcomeUnknown, text)
+	return rpc.WithOutcome(status.Code(statusOf(err)), rpc.OutcomeUnknown, text)
 }
 
 func earlierAttempt(text string) string {
@@ -103,14 +103,14 @@ func RepeatOutcomes(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next 
 		return atMostOnce(ctx, req, next)
 	}
 	resp, err := next(ctx, req)
-	if err == nil || transport.OutcomeIn(err) != transport.NotDone {
+	if err == nil || rpc.OutcomeIn(err) != rpc.NotDone {
 		return resp, err
 	}
 	s := status.Convert(err)
 	if c := s.Code(); c == codes.FailedPrecondition || c == codes.Aborted || c == codes.InvalidArgument {
 		return resp, err
 	}
-	return resp, transport.WithOutcome(s.Code(), transport.OutcomeUnknown, earlierAttempt(s.Message()))
+	return resp, rpc.WithOutcome(s.Code(), rpc.OutcomeUnknown, earlierAttempt(s.Message()))
 }
 
 // atMostOnce serves a write without a request id. gRPC marks its retries with a header, and makes no further one after a negative
@@ -122,7 +122,7 @@ func atMostOnce(ctx context.Context, req any, next grpc.UnaryHandler) (resp any,
 	if len(metadata.ValueFromIncomingContext(ctx, "grpc-previous-rpc-attempts")) == 0 {
 		resp, err = next(ctx, req)
 	} else {
-		err = transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown, "gRPC has retried a write without a request_id, whose "+
+		err = rpc.WithOutcome(codes.Unknown, rpc.OutcomeUnknown, "gRPC has retried a write without a request_id, whose "+
 			"first attempt may have happened: read before you write again, and give each write a request_id so that it can be retried")
 	}
 	if err != nil {

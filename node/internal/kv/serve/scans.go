@@ -9,11 +9,11 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // Scans. Queue: a confirmed scan waits in the node's scanqueue.Queue, and holds no memory meanwhile. Read: in its turn, it reads one
@@ -54,7 +54,7 @@ func takeTurn(store *shard.Store, op wire.Op, wanted bool, maxBytes int) ([]byte
 		return readPage(store, op, maxBytes)
 	}
 	a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the scan timed out waiting for its turn")}
-	return a.Append(transport.GetBuffer(a.Size())), scanqueue.Result{}
+	return a.Append(rpc.GetBuffer(a.Size())), scanqueue.Result{}
 }
 
 // readPage returns the encoded response to a scan, in a buffer of the transport. maxBytes limits the page, unless it is 0. It does
@@ -74,7 +74,7 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	default:
 		room += int(min(size, maxPageBuffer))
 	}
-	buf := store.ReadPage(&op, transport.GetBuffer(room))
+	buf := store.ReadPage(&op, rpc.GetBuffer(room))
 
 	var a wire.Answer
 	_, _ = wire.DecodeAnswer(buf, &a) // encoded here
@@ -107,7 +107,7 @@ func (st *opStream) queueScan(id uint64) {
 	s.again = false
 	st.mu.Unlock()
 	p := pageOf(st.m.Store, &op, until-st.srv.cfg.Clock.Boot())
-	p.Recoded, p.Room, p.Again = st.class == transport.ClassNode, &st.pages, again
+	p.Recoded, p.Room, p.Again = st.class == rpc.ClassNode, &st.pages, again
 	p.Read = func(maxBytes int) scanqueue.Result { return st.scan(id, maxBytes) }
 	st.srv.readers.Add(1)
 	st.srv.scans.Submit(p)

@@ -34,12 +34,12 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/traffic"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // Config says for which node requests are served, and what they may take. All fields but Tracer, Traffic and Fence are required.
@@ -139,7 +139,7 @@ func (s *Server) Scans() *scanqueue.Queue { return s.scans }
 // Register adds the services to a gRPC server, which needs Unary among its interceptors.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterKVServiceServer(r, &kvService{s: s})
-	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil}.Register(r)
+	rpcserver.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil}.Register(r)
 }
 
 // Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their answers.

@@ -19,10 +19,10 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/tracing"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // Tracer samples requests and makes their OpenTelemetry spans. The store only notes times in a shard.Trace. The spans are
@@ -170,7 +170,7 @@ func (s *streamSpans) arrive(in *inbound) {
 		p.op.Trace, parent = parent, nil
 		kept = append(kept, p)
 		// What another node sends without a context is its own work, or a request that it has not sampled.
-		sampled := p.op.Trace != nil || s.st.class == transport.ClassClient && p.refused == "" && s.tracer.sample()
+		sampled := p.op.Trace != nil || s.st.class == rpc.ClassClient && p.refused == "" && s.tracer.sample()
 		if sampled && s.tracer.admit() {
 			s.fresh = true
 			s.mu.Lock()

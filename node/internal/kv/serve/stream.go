@@ -18,10 +18,10 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/traffic"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -50,11 +50,11 @@ const (
 type opStream struct {
 	srv   *Server
 	m     *Member
-	class transport.Class
+	class rpc.Class
 	guard Guard // nil: of a node, which may do everything
 	fence Fence // nil: the same
 	share *quota.Account
-	s     *transport.Stream
+	s     *rpc.Stream
 	wake  chan struct{} // capacity 1
 	taken chan struct{} // capacity 1: the answer loop has taken what was done
 	sent  prometheus.Counter
@@ -106,15 +106,15 @@ type finished struct {
 }
 
 // acceptStream refuses a stream while the node starts or stops.
-func (s *Server) acceptStream() (func(transport.Class, *transport.Stream) error, error) {
+func (s *Server) acceptStream() (func(rpc.Class, *rpc.Stream) error, error) {
 	m, err := s.cfg.Member()
 	if err != nil {
 		return nil, err
 	}
-	return func(class transport.Class, ts *transport.Stream) error { return s.serveStream(m, class, ts) }, nil
+	return func(class rpc.Class, ts *rpc.Stream) error { return s.serveStream(m, class, ts) }, nil
 }
 
-func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Stream) error {
+func (s *Server) serveStream(m *Member, class rpc.Class, ts *rpc.Stream) error {
 	s.calls.enter()
 	defer s.calls.leave()
 	s.readers.Add(1) // until the stream is abandoned, it may start goroutines for its Gets
@@ -124,10 +124,10 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 		taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
 		pages: pageRoom{srv: s},
 	}
-	if class == transport.ClassClient {
+	if class == rpc.ClassClient {
 		st.guard, st.share = s.cfg.Guard(ts.Context()), s.cfg.Account(ts.Context())
 	}
-	if class == transport.ClassClient && s.cfg.Fence != nil {
+	if class == rpc.ClassClient && s.cfg.Fence != nil {
 		st.fence = s.cfg.Fence(ts.Context())
 	}
 	if s.cfg.Tracer != nil {
@@ -157,7 +157,7 @@ func (st *opStream) read() error {
 		return err
 	}
 	in := inbound{low: low}
-	if st.class == transport.ClassClient {
+	if st.class == rpc.ClassClient {
 		in.owner = wire.OwnerOf(st.share.Name())
 	}
 	for {
@@ -526,10 +526,10 @@ func (st *opStream) encodeSlot(f *finished) {
 	switch {
 	case f.encoded != nil && code == wire.OpGet:
 		a.buf, took = append(st.room(len(f.encoded)), f.encoded...), f.took
-		transport.PutBuffer(f.encoded)
+		rpc.PutBuffer(f.encoded)
 	case f.encoded != nil:
 		a.buf = append(st.room(len(f.encoded)), f.encoded...)
-		transport.PutBuffer(f.encoded)
+		rpc.PutBuffer(f.encoded)
 		st.pages.release(false)
 	case read && page:
 		st.queueScan(f.slot)
@@ -583,7 +583,7 @@ func await(store *shard.Store, op *wire.Op, a *wire.Answer, req shard.ReadReques
 // room returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
 func (st *opStream) room(n int) []byte {
 	if st.answers.buf == nil {
-		return transport.GetBuffer(max(2*answerFrame, n)) // the last answer may reach over the cut
+		return rpc.GetBuffer(max(2*answerFrame, n)) // the last answer may reach over the cut
 	}
 	return st.answers.buf
 }
@@ -642,7 +642,7 @@ const maxRetained = 4096
 
 // parse decodes a frame into in.ops. It marks an invalid operation as refused and goes on with the next. An error means
 // that the rest of the frame cannot be decoded, which ends the stream.
-func (in *inbound) parse(frame []byte, class transport.Class) error {
+func (in *inbound) parse(frame []byte, class rpc.Class) error {
 	in.ops, in.gets = in.ops[:0], false
 	for len(frame) > 0 {
 		var p parsed
@@ -696,17 +696,17 @@ func (in *inbound) release() {
 }
 
 // check applies the limits of every operation and the spaces that a class of streams may touch.
-func check(op *wire.Op, class transport.Class) error {
+func check(op *wire.Op, class rpc.Class) error {
 	if err := op.Validate(); err != nil {
 		return err
 	}
 	if op.Code.BetweenNodes() {
-		if class != transport.ClassNode {
+		if class != rpc.ClassNode {
 			return fmt.Errorf("%s is only allowed between nodes: %w", op.Code, wire.ErrInvalid)
 		}
 		return nil
 	}
-	if op.HasRequestID() && class != transport.ClassNode { // a client could name the request of another principal
+	if op.HasRequestID() && class != rpc.ClassNode { // a client could name the request of another principal
 		return fmt.Errorf("%s: only nodes may send a session without a timestamp: %w", op.Code, wire.ErrInvalid)
 	}
 	if op.Code.IsWrite() == op.Code.IsRead() {
@@ -724,14 +724,14 @@ func check(op *wire.Op, class transport.Class) error {
 }
 
 // checkSpace says whether a stream of a class may touch a key or range. A point key needs a byte after its space.
-func checkSpace(code wire.OpCode, key, end []byte, class transport.Class) error {
+func checkSpace(code wire.OpCode, key, end []byte, class rpc.Class) error {
 	ranged := code.OnRange() || code == wire.OpCheckRange
 	routesOnly := code == wire.OpBatch || code == wire.OpTransact || code == wire.OpClaim
 	space := key[0]
 	switch {
 	case space != base.SpaceUser && space != base.SpaceSystem:
 		return fmt.Errorf("%s: key in unknown space %#02x: %w", code, space, wire.ErrInvalid)
-	case class != transport.ClassNode && space != base.SpaceUser:
+	case class != rpc.ClassNode && space != base.SpaceUser:
 		return fmt.Errorf("%s: clients may not access the system space: %w", code, wire.ErrInvalid)
 	case ranged && string(end) > string([]byte{space + 1}):
 		return fmt.Errorf("%s: range leaves its key space: %w", code, wire.ErrInvalid)

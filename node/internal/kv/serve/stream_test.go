@@ -4,8 +4,8 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 func FuzzInboundNeverPassesWhatAClientMayNot(f *testing.F) {
@@ -18,7 +18,7 @@ func FuzzInboundNeverPassesWhatAClientMayNot(f *testing.F) {
 	f.Add(append(batch.Append(nil), batch.Append(nil)...))
 	f.Fuzz(func(t *testing.T, frame []byte) {
 		var in inbound
-		in.parse(frame, transport.ClassClient)
+		in.parse(frame, rpc.ClassClient)
 		for _, p := range in.ops {
 			if p.refused != "" {
 				continue

@@ -20,9 +20,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
-	"github.com/shardd/shardd/transport"
 )
 
 func fails(t *testing.T, err, want error) {
@@ -256,7 +256,7 @@ func (f fixture) nodesThatDie(t *testing.T) {
 	nodes[0].Restart(t)
 
 	// The node that has restarted knows neither plan nor copy.
-	cc, err := grpc.NewClient(nodes[0].Addr(), append(transport.DialOptions(), grpc.WithContextDialer(f.Dial))...)
+	cc, err := grpc.NewClient(nodes[0].Addr(), append(rpc.DialOptions(), grpc.WithContextDialer(f.Dial))...)
 	testutil.Must(t, err)
 	defer cc.Close()
 	var resp *pb.GetInViewResponse

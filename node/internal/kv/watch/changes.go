@@ -21,8 +21,8 @@ import (
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 // A feed sends the changes of a range from the archive. backup.Cursor explains their order.
@@ -408,7 +408,7 @@ func (f *feeder) send(resp *pb.ChangesResponse, r *room) error {
 	f.s.fed.Add(float64(len(resp.Events)))
 	defer f.lockSending()()
 	f.sentAt = time.Now()
-	return f.out.sendHeld(r, func(gone func()) any { return &transport.Held{Message: resp, Gone: gone} })
+	return f.out.sendHeld(r, func(gone func()) any { return &rpc.Held{Message: resp, Gone: gone} })
 }
 
 // sendHeartbeat keeps the consumer from taking a long read for a failure of the node.

@@ -14,12 +14,12 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement/recovery"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/changelog"
-	"github.com/shardd/shardd/transport"
 )
 
 // A poll. Cut: the pieces are cut along the local replicas. Confirm: each replica proves that it is up to date, and names its
@@ -62,7 +62,7 @@ func pieceAt(start, end []byte, p feed.Position, offset uint64) *pb.WatchPiece {
 }
 
 // PollChanges serves a call of WatchPeerService.PollChanges. The result stands for a PollChangesResponse.
-func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (*transport.Spliced, error) {
+func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (*rpc.Spliced, error) {
 	last, valid := req.Start, len(req.Start) > 0 && string(req.Start) < string(req.End)
 	for _, p := range req.Pieces {
 		valid = valid && string(last) <= string(p.Start) && string(p.Start) < string(p.End) && p.Phase <= uint32(feed.Following)
@@ -85,7 +85,7 @@ func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (
 		return nil, err
 	}
 	r.shrink(p.held)
-	return &transport.Spliced{Message: p.resp, Field: polledEvents, Parts: p.parts, Gone: r.lend(), Call: ctx}, nil
+	return &rpc.Spliced{Message: p.resp, Field: polledEvents, Parts: p.parts, Gone: r.lend(), Call: ctx}, nil
 }
 
 func (s *Service) noMemory() error {

@@ -8,8 +8,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -80,7 +80,7 @@ func (o *sender) sendEvents(ev events, r *room, progress feed.Map[feed.Position]
 	}
 	resp := &pb.WatchResponse{PackedProgress: feed.Cursor{Cluster: s.cfg.Cluster, Origin: o.w.origin, Positions: progress}.Encode()}
 	return o.sendHeld(r, func(gone func()) any {
-		return &transport.Spliced{Message: resp, Field: packedEvents, Parts: ev.parts, Gone: gone}
+		return &rpc.Spliced{Message: resp, Field: packedEvents, Parts: ev.parts, Gone: gone}
 	})
 }
 
@@ -101,7 +101,7 @@ func (o *sender) sendPublic(parts [][]byte, r *room) error {
 			if size <= smallResponse {
 				err = o.send(resp)
 			} else {
-				err = o.sendHeld(r, func(gone func()) any { return &transport.Held{Message: resp, Gone: gone} })
+				err = o.sendHeld(r, func(gone func()) any { return &rpc.Held{Message: resp, Gone: gone} })
 			}
 			if err != nil {
 				return err

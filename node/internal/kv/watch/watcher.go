@@ -17,8 +17,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -292,7 +292,7 @@ func (s *Service) pollNode(ctx context.Context, node base.StoreID, req *pb.PollC
 	}
 	req.MaxBytes = uint32(r.size())
 	resp := &pb.PollChangesResponse{}
-	reply := &transport.Spliced{Message: resp, Field: polledEvents}
+	reply := &rpc.Spliced{Message: resp, Field: polledEvents}
 	cc, err := s.cfg.Dial(node)
 	if err == nil {
 		err = cc.Invoke(ctx, pb.WatchPeerService_PollChanges_FullMethodName, req, reply)

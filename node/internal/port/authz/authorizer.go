@@ -40,20 +40,21 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/audit"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/node/internal/kv/views"
 	"github.com/shardd/shardd/node/internal/port/fence"
-	"github.com/shardd/shardd/transport"
 )
 
 // Config is what an Authorizer needs.
 type Config struct {
 	Engine *engine.Engine // stores the node's copy of the access document
-	TLS    *transport.TLS // nil without TLS
+	TLS    *nodetls.TLS   // nil without TLS
 	Audit  *audit.Log     // nil: nothing is recorded
 	Fence  *fence.Fence
 	// OptionalUserCerts lets a caller that uses TLS without a certificate be a user of a keyspace.
@@ -156,10 +157,10 @@ func (a *Authorizer) identify(p *authorization, token string, doc *Document) err
 	case token == "" || !p.who.Encrypted || p.who.Serial != "":
 		return nil
 	case doc == nil && a.member.Load() == nil:
-		return transport.WithOutcome(codes.Unavailable, transport.NotDone,
+		return rpc.WithOutcome(codes.Unavailable, rpc.NotDone,
 			"the node has not joined a cluster yet, so it cannot check a token")
 	case doc == nil:
-		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
+		return rpc.WithOutcome(codes.Unauthenticated, rpc.NotDone,
 			"the cluster has no access document, so it has no keys to verify a token: use a certificate")
 	}
 	at := p.tokenTime
@@ -168,7 +169,7 @@ func (a *Authorizer) identify(p *authorization, token string, doc *Document) err
 	}
 	t, err := doc.tokens.Verify(token, at)
 	if err != nil {
-		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone, err.Error())
+		return rpc.WithOutcome(codes.Unauthenticated, rpc.NotDone, err.Error())
 	}
 	p.who.Principal, p.who.TokenExpiry, p.who.TokenID = t.Principal, t.Expires, t.ID
 	return nil
@@ -177,11 +178,11 @@ func (a *Authorizer) identify(p *authorization, token string, doc *Document) err
 // check decides by the access document whether the caller may call a method or see a page.
 func (p *authorization) check(what string, rule rpcpolicy.Callers) error {
 	deny := func(format string, args ...any) error {
-		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf(format, args...))
+		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, fmt.Sprintf(format, args...))
 	}
 	if p.who.Serial != "" && p.set.RevokedSerial(p.who.Serial) {
 		// A node would take PermissionDenied to mean that it was removed from the cluster.
-		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
+		return rpc.WithOutcome(codes.Unauthenticated, rpc.NotDone,
 			fmt.Sprintf("the certificate %s of %s is revoked: use another certificate", p.who.Serial, p.who))
 	}
 	if p.who.Node != 0 {
@@ -255,7 +256,7 @@ func (e *keyError) GRPCStatus() *status.Status { return status.Convert(e.error) 
 
 // denyKeys returns the error for a request that needs a right which the caller lacks.
 func (p *authorization) denyKeys(d denial) error {
-	return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d}
+	return &keyError{rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d}
 }
 
 // call runs the handler of an admitted call if the caller's quotas and rights to keys allow it, and redacts the response.
@@ -291,11 +292,11 @@ func (a *Authorizer) call(ctx context.Context, p *authorization, method string, 
 		}
 	}
 	if q, ok := req.(*pb.ExplainAccessRequest); ok && q.Principal != "" && q.Principal != p.who.Principal {
-		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
+		return nil, rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone,
 			fmt.Sprintf("%s may ask only about itself", p.who))
 	}
 	if q, ok := req.(*pb.LookupRequest); ok && q.ShardId != 0 {
-		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may look up only keys", p.who))
+		return nil, rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, fmt.Sprintf("%s may look up only keys", p.who))
 	}
 	resp, err := next(ctx, req)
 	if err == nil {

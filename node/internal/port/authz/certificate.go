@@ -15,10 +15,11 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
-	"github.com/shardd/shardd/transport"
 )
 
 // Only nodes may send Raft messages, Raft snapshots, and operations or calls that are forwarded for other callers. Over TLS,
@@ -30,19 +31,19 @@ var healthMethods = "/" + healthpb.Health_ServiceDesc.ServiceName + "/"
 
 // checkCertificate decides whether the connection proves enough for the caller to call a method at all.
 func checkCertificate(ctx context.Context, method string, req any) error {
-	who := transport.CallerOf(ctx)
+	who := nodetls.CallerOf(ctx)
 	if !who.Encrypted {
 		return nil
 	}
 	if !rpcpolicy.IsNodeMethod(method) {
 		if who.Certificate == nil && caller.Token(ctx) == "" && !strings.HasPrefix(method, healthMethods) {
-			return transport.WithOutcome(codes.Unauthenticated, transport.NotDone, "a certificate is needed: pass --tls-cert and "+
+			return rpc.WithOutcome(codes.Unauthenticated, rpc.NotDone, "a certificate is needed: pass --tls-cert and "+
 				"--tls-key to shardctl, or the same files to client.WithTLS")
 		}
 		return nil
 	}
 	if who.Node == 0 {
-		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
+		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone,
 			fmt.Sprintf("%s is for nodes of the cluster, and the caller is %s", method, who.Identity))
 	}
 	if _, joins := req.(*pb.JoinRequest); joins {
@@ -53,7 +54,7 @@ func checkCertificate(ctx context.Context, method string, req any) error {
 	}
 	if says := claimedNode(req); says != 0 && !who.Covers(says) {
 		// A node would take PermissionDenied to mean that it was removed from the cluster.
-		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
+		return rpc.WithOutcome(codes.Unauthenticated, rpc.NotDone,
 			fmt.Sprintf("%s: the request claims to come from %s, but the certificate belongs to %s", method, says,
 				cmp.Or(who.Pod, who.Node.String())))
 	}
@@ -99,7 +100,7 @@ func (a *Authorizer) requireCredentials(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// The server routes by the escaped path, so a path that changes when it is unescaped is not trusted.
 		open := r.URL.RawPath == "" && rpcpolicy.OfPage(rpcpolicy.KnownPage(r.URL.Path)) == rpcpolicy.Anybody
-		if who := transport.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil &&
+		if who := nodetls.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil &&
 			caller.TokenIn(r.Header["Authorization"]) == "" && !open {
 			text := "a certificate of the cluster or a token is needed for every page except /livez and /readyz"
 			a.audit.page(r, caller.Of(r.Context()), rpcpolicy.KnownPage(r.URL.Path), rpcpolicy.Principals, errors.New(text))

@@ -7,9 +7,9 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/port/console"
-	"github.com/shardd/shardd/transport"
 )
 
 // DataGate decides who may use the HTTP API for data. It has the same modes as the console, because many operators expose the HTTP
@@ -25,11 +25,11 @@ func (g DataGate) Admit(ctx context.Context, r *http.Request, method string) (_ 
 	p, err := g.Authorizer.admit(ctx, method)
 	switch {
 	case g.Off:
-		err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
+		err = rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone,
 			"the node runs with --http-data off or --console off, so its HTTP address serves no data: use gRPC, or start the node "+
 				"with --http-data auto")
 	case p.who.Encrypted && p.who.Serial == "" && caller.Token(ctx) == "":
-		err = transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
+		err = rpc.WithOutcome(codes.Unauthenticated, rpc.NotDone,
 			`a certificate of the cluster or a token is needed: give curl --cert and --key, or -H "Authorization: Bearer TOKEN"`)
 	case err == nil && p.who.Anonymous() && g.Anonymous.Check(r) != nil:
 		why := "without certificates, data is served only to localhost, and not through a proxy: use ssh -L or kubectl port-forward, " +
@@ -37,7 +37,7 @@ func (g DataGate) Admit(ctx context.Context, r *http.Request, method string) (_ 
 		if g.Anonymous.Remote {
 			why = fmt.Sprintf("the node does not know the host %.64q: use its IP address, or start it with --console-host NAME", r.Host)
 		}
-		err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone, why)
+		err = rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, why)
 	}
 	if err != nil {
 		g.Authorizer.audit.refused(p.who, method, err)

@@ -19,10 +19,10 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -182,7 +182,7 @@ func (s *Distributor) AdmitFirst(ctx context.Context, who caller.Identity) error
 	for s.cfg.Authorizer.Version() == 0 {
 		_, err := cluster.CallMetaLeader(ctx, s.cfg.Meta, req, apply, pb.AdminServiceClient.ApplyAccess)
 		if !ctxutil.Sleep(ctx, cluster.PollInterval) {
-			return transport.WithOutcome(codes.Unavailable, transport.NotDone,
+			return rpc.WithOutcome(codes.Unavailable, rpc.NotDone,
 				fmt.Sprintf("cannot write the first access document yet: %v", cmp.Or(err, ctx.Err())))
 		}
 	}

@@ -8,10 +8,10 @@ import (
 
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/transport"
 )
 
 // The access document is stored in the meta shard. Every node enforces a copy that it keeps on its own disk, so neither the
@@ -123,7 +123,7 @@ func emptyDocument(cluster base.ClusterID) *Document {
 func (a *Authorizer) closeUnlessOpenToAll(cluster base.ClusterID) {
 	a.installing.Lock()
 	defer a.installing.Unlock()
-	if a.doc.Load() == nil && a.cfg.TLS.Mode() == transport.TLSRequire {
+	if a.doc.Load() == nil && a.cfg.TLS.Mode() == nodetls.Require {
 		a.enforce(emptyDocument(cluster))
 	}
 }

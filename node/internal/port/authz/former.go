@@ -8,10 +8,10 @@ import (
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/transport"
 )
 
 // The certificate of a node stays valid after the node has left the cluster.
@@ -62,7 +62,7 @@ func (a *Authorizer) checkMemberCalls(ctx context.Context, who caller.Identity, 
 
 // retiredStatus has an outcome, because a node that gets PermissionDenied without one exits.
 func retiredStatus(code codes.Code, who caller.Identity) error {
-	return transport.WithOutcome(code, transport.NotDone, fmt.Sprintf(
+	return rpc.WithOutcome(code, rpc.NotDone, fmt.Sprintf(
 		"%s is retired, because another node has replaced it: use another certificate, or start %[1]s on its volume", who.Node))
 }
 

@@ -19,10 +19,10 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/audit"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
-	"github.com/shardd/shardd/transport"
 )
 
 // The callers at the port for etcd's clients are the principals of the access document. A right to a keyspace is a grant that
@@ -47,7 +47,7 @@ type KeyspaceConn struct {
 }
 
 // KeyspaceConn returns the authorizer of a connection.
-func (a *Authorizer) KeyspaceConn(remote transport.Remote, from net.Addr) *KeyspaceConn {
+func (a *Authorizer) KeyspaceConn(remote rpc.Remote, from net.Addr) *KeyspaceConn {
 	who := caller.Identity{
 		Principal: remote.Principal, Node: remote.Node, Pod: remote.Pod, Encrypted: remote.Encrypted, Host: caller.HostOf(from.String()),
 	}

@@ -12,10 +12,11 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/kv/serve"
-	"github.com/shardd/shardd/transport"
 )
 
 // Quotas bounds how much of this node one principal may use. All anonymous callers on one host share one quota. The access
@@ -86,7 +87,7 @@ func countedAs(c caller.Identity) quota.Who {
 // overLimit counts a refusal, and returns its gRPC status.
 func overLimit(r *quota.Refusal) error {
 	r.Refused(1)
-	return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, r.Error())
+	return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, r.Error())
 }
 
 // Enter implements intake.Accounts.
@@ -104,7 +105,7 @@ func (q *Quotas) Enter(host, principal string) (leave func(), err error) {
 
 // Refused implements intake.Accounts.
 func (q *Quotas) Refused(why error, stream uint32, _ string) []byte {
-	return transport.LastAnswer(stream, overLimit(why.(*quota.Refusal)))
+	return nodetls.LastAnswer(stream, overLimit(why.(*quota.Refusal)))
 }
 
 // call counts a call of KVService until done is called.

@@ -11,9 +11,9 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
-	"github.com/shardd/shardd/transport"
 )
 
 // Some responses contain keys that the caller did not ask for, such as the bounds of shards and hot keys. A key that the
@@ -75,7 +75,7 @@ func narrowRoutes(p *authorization, req *pb.LookupRequest, resp *pb.LookupRespon
 			routes = append(routes, &pb.Route{Descriptor_: d.Append(nil), Leader: rt.Leader})
 		} else if i == 0 { // without the first shard, the client would retry until its deadline
 			// The shard's start is not named, since the caller may not know it.
-			return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may not read the keys just below "+
+			return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, fmt.Sprintf("%s may not read the keys just below "+
 				"the end of the range; `shardctl access explain` names the grant that would allow it", p.who))
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/audit"
@@ -22,7 +23,6 @@ import (
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/node/internal/kv/watch"
 	"github.com/shardd/shardd/node/internal/port/fence"
-	"github.com/shardd/shardd/transport"
 )
 
 // streamGuard implements serve.Guard. A stream may outlive many versions of the access document, so the rights of its client
@@ -71,7 +71,7 @@ func (g *streamGuard) stillHold(r *streamRights) bool {
 	case r.err != nil:
 		return clock.Boot() < r.recheck
 	case r.who.Pod != "":
-		return transport.CallerOf(g.ctx).Pod != "" // a removal gives the certificate to the removed node
+		return nodetls.CallerOf(g.ctx).Pod != "" // a removal gives the certificate to the removed node
 	case r.who.Node != 0:
 		return g.a.checkMember(r.who) == nil
 	default:

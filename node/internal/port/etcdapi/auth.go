@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/keyspace/users"
 	"github.com/shardd/shardd/node/internal/port/authz"
-	"github.com/shardd/shardd/transport"
 )
 
 // nodeHeader returns the header of a response that concerns no keyspace.
@@ -113,7 +113,7 @@ type accounts struct{ *authz.Quotas }
 func (a accounts) Refused(why error, stream uint32, path string) []byte {
 	frames := a.Quotas.Refused(why, stream, path) // counts the refusal
 	if path == etcdpb.Auth_Authenticate_FullMethodName {
-		return transport.LastAnswer(stream, retryLogin(why.Error()))
+		return nodetls.LastAnswer(stream, retryLogin(why.Error()))
 	}
 	return frames
 }

@@ -15,8 +15,8 @@ import (
 
 	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/node/internal/port/authz"
-	"github.com/shardd/shardd/transport"
 )
 
 // The first bytes of a connection decide who serves it. gRPC thus runs on its own HTTP/2 server, which is much faster than that of
@@ -31,7 +31,7 @@ const (
 
 // conn is an open connection. Handlers find it as the AuthInfo of their peer.
 type conn struct {
-	*transport.Accepted
+	*nodetls.Accepted
 	auth    *authz.KeyspaceConn
 	refusal error // why the client may not have this HTTP connection
 	route   atomic.Pointer[route]

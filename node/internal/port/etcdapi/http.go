@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/budget"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/nodetls"
 )
 
 const (
@@ -96,8 +96,8 @@ func (s *Server) newHTTP() (*http.Server, error) {
 }
 
 // probes returns the pages that need neither credentials nor TLS.
-func (s *Server) probes() map[string]transport.Probe {
-	return map[string]transport.Probe{
+func (s *Server) probes() map[string]nodetls.Probe {
+	return map[string]nodetls.Probe{
 		"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health,
 		"/livez/serializable_read": s.cfg.Livez, "/readyz/serializable_read": s.cfg.Livez,
 	}

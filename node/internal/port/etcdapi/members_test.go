@@ -5,7 +5,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/nodetls"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func TestAddressesForAKeyspaceThatTheHostNameHasChosen(t *testing.T) {
@@ -32,7 +33,7 @@ func TestAddressesForAKeyspaceThatTheHostNameHasChosen(t *testing.T) {
 		list := memberList{
 			self: 1, nodes: map[base.StoreID]string{1: "node1.example.com:7400", 2: "node2.example.com:7400"},
 			ports: map[base.StoreID]*pb.EtcdPort{1: {Address: "DB1.example.com:2379"}, 2: test.other},
-			conn:  &conn{Accepted: &transport.Accepted{}}, route: &route{authority: test.authority, name: "kube", chosen: byHost},
+			conn:  &conn{Accepted: &nodetls.Accepted{}}, route: &route{authority: test.authority, name: "kube", chosen: byHost},
 		}
 		if got := list.addresses(); got[1] != test.own || got[2] != test.want {
 			t.Errorf("%s, other port %v: got %q and %q, want %q and %q", test.authority, test.other, got[1], got[2], test.own, test.want)
@@ -55,7 +56,7 @@ func TestOnlyPortsThatTheClientCanUseAreListed(t *testing.T) {
 		{false, &pb.EtcdPort{Address: "localhost:2379", Plain: true, Advertised: true}, "db2:7400", true},
 		{false, &pb.EtcdPort{Address: "127.0.0.1:2379", Plain: true}, "[::1]:7400", true},
 	} {
-		c := &conn{Accepted: &transport.Accepted{Remote: transport.Remote{Encrypted: test.encrypted}}}
+		c := &conn{Accepted: &nodetls.Accepted{Remote: rpc.Remote{Encrypted: test.encrypted}}}
 		if got := reachable(c, test.port, test.node); got != test.want {
 			t.Errorf("encrypted %t, port %v of %s: reachable is %t", test.encrypted, test.port, test.node, got)
 		}

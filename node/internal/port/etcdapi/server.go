@@ -49,12 +49,13 @@ import (
 	"github.com/shardd/shardd/internal/budget"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/node/internal/call/inproc"
 	"github.com/shardd/shardd/node/internal/port/authz"
 	"github.com/shardd/shardd/node/internal/traffic"
-	"github.com/shardd/shardd/transport"
 )
 
 // Version is the release of etcd whose API the port serves.
@@ -73,14 +74,14 @@ type Config struct {
 	// Enrolled is closed once the node belongs to a cluster, and Serving once Member first succeeds.
 	Enrolled, Serving <-chan struct{}
 
-	TLS        *transport.TLS
+	TLS        *nodetls.TLS
 	Authorizer *authz.Authorizer
 	Limits     Limits
 	Traffic    *traffic.Meter // counts reads and writes for the web console
 
 	// Health, Livez and Readyz report the state of the node.
 	Health        healthpb.HealthServer
-	Livez, Readyz transport.Probe
+	Livez, Readyz nodetls.Probe
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
@@ -165,11 +166,11 @@ func New(cfg Config) (*Server, error) {
 	s.draining, s.drain = context.WithCancel(s.stopped)
 	s.intake = intake.Listen(cfg.Listener, intake.Config{
 		Conns: cfg.Limits.Connections, Remedy: cfg.Limits.MoreConnections, Accounts: accounts{cfg.Authorizer.Quotas}, Opened: true,
-		MessageBytes: cfg.Limits.MessageBytes, MaxMessage: maxMessageBytes, UserTimeout: transport.ClientUserTimeout,
+		MessageBytes: cfg.Limits.MessageBytes, MaxMessage: maxMessageBytes, UserTimeout: rpcserver.ClientUserTimeout,
 		Node: func(string) bool { return false }, Logger: cfg.Logger, Registerer: cfg.Registerer, Subsystem: "etcd",
 		Overload: etcdpb.Text(etcdpb.ErrTooManyRequests),
 	})
-	options := slices.Clip(append(transport.ServerOptions(),
+	options := slices.Clip(append(rpcserver.Options(),
 		grpc.Creds(opened{}), grpc.UnaryInterceptor(s.unary), grpc.StreamInterceptor(s.stream),
 		grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return errUnknownMethod }),
 		grpc.MaxRecvMsgSize(maxMessageBytes), grpc.MaxSendMsgSize(math.MaxInt32), grpc.MaxHeaderListSize(maxHeaderBytes),

@@ -124,7 +124,7 @@ func (r *spilledResponse) block(index int64) []byte {
 func (r *spilledResponse) ref() { r.unfreed.Add(1) }
 
 // free deletes the file after the last reference. If the call has ended by the first Free, gRPC may have dropped the message
-// without freeing it; see transport.Held.
+// without freeing it; see rpc.Held.
 func (r *spilledResponse) free() {
 	first := !r.queued.Swap(true)
 	if first && r.call.Err() != nil {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/rpc"
-	"github.com/shardd/shardd/transport"
 )
 
 // gRPC takes a response at once, and keeps it until the client has read it. So a large response counts as memory until then. The
@@ -64,8 +63,8 @@ func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any
 }
 
 // hold wraps a response so that release is called once the response is written or the connection is closed.
-func (s *Server) hold(c *call, m proto.Message, release func()) *transport.Held {
-	return &transport.Held{Message: m, Gone: s.track(c, release).Release, Call: c.Context}
+func (s *Server) hold(c *call, m proto.Message, release func()) *rpc.Held {
+	return &rpc.Held{Message: m, Gone: s.track(c, release).Release, Call: c.Context}
 }
 
 // track begins to watch a response that waits for its client.

@@ -9,11 +9,11 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace/catalog"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/keyspace/users"
-	"github.com/shardd/shardd/transport"
 )
 
 // Without an access document, anyone who can connect is an admin. A keyspace with authentication enabled refuses such a caller at the
@@ -161,7 +161,7 @@ func (f *Fence) checkServedKeyspaces(ctx context.Context, span wire.Span) error 
 // checkMember returns a status unless the node has joined a cluster. Interceptors also run before that.
 func (f *Fence) checkMember() error {
 	if r, _ := f.member(); r == nil {
-		return transport.WithOutcome(codes.Unavailable, transport.NotDone, "the node does not serve a cluster yet")
+		return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, "the node does not serve a cluster yet")
 	}
 	return nil
 }

@@ -10,10 +10,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/kv/serve"
-	"github.com/shardd/shardd/transport"
 )
 
 // Ranges are read as they are, and the rows of keyspaces are then taken out of the result. A page that ends within a keyspace
@@ -94,9 +94,9 @@ func behind(r region, last, next []byte, reverse bool) []byte {
 // statusOf returns the status of a call that the fence has stopped.
 func statusOf(err error) error {
 	if isDenial(err) {
-		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, err.Error())
+		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, err.Error())
 	}
-	return transport.WithOutcome(codes.Unavailable, transport.NotDone, lookUpFailed(err))
+	return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, lookUpFailed(err))
 }
 
 // Unary runs a call that reads or writes keys. Read snapshots do not use the router, so it fences their reads itself.
@@ -116,7 +116,7 @@ func (g Gate) Unary(ctx context.Context, req any, next grpc.UnaryHandler) (any, 
 			return nil, err
 		}
 		page, release := resp, func() {}
-		if held, ok := resp.(*transport.Held); ok { // a large page counts against the budget of responses
+		if held, ok := resp.(*rpc.Held); ok { // a large page counts against the budget of responses
 			page, release = held.Message, held.Gone
 		}
 		if err := g.filterViewPage(ctx, req, page.(*pb.ScanViewResponse)); err != nil {

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // All responses share these header values.
@@ -177,7 +177,7 @@ func (e *encoder) status(err error) {
 }
 
 func notDone(c codes.Code, format string, args ...any) error {
-	return transport.WithOutcome(c, transport.NotDone, fmt.Sprintf(format, args...))
+	return rpc.WithOutcome(c, rpc.NotDone, fmt.Sprintf(format, args...))
 }
 
 func invalid(format string, args ...any) error {
@@ -219,14 +219,14 @@ func (x *exchange) fail(err error) {
 		httpStatus = exact.http
 	}
 	write, repeatable := x.route != nil && x.route.write, x.r.Header["Idempotency-Key"] != nil
-	outcome := transport.NotDone
+	outcome := rpc.NotDone
 	switch {
 	case write && x.called:
-		if outcome = transport.OutcomeIn(err); outcome == "" || status.Code(err) == codes.Unknown {
-			outcome, httpStatus = cmp.Or(outcome, transport.OutcomeUnknown), http.StatusGatewayTimeout
+		if outcome = rpc.OutcomeIn(err); outcome == "" || status.Code(err) == codes.Unknown {
+			outcome, httpStatus = cmp.Or(outcome, rpc.OutcomeUnknown), http.StatusGatewayTimeout
 		}
 	case write && repeatable && status.Code(err) != codes.InvalidArgument: // as in gRPC: an earlier attempt may have happened
-		outcome = transport.OutcomeUnknown
+		outcome = rpc.OutcomeUnknown
 	}
 	h := x.w.Header()
 	switch {

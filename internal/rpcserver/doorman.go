@@ -1,10 +1,9 @@
-package transport
+package rpcserver
 
 import (
 	"context"
 	"fmt"
 	"strconv"
-	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -15,8 +14,8 @@ import (
 
 // Doorman checks for whom calls and streams are meant, before any service sees them.
 type Doorman struct {
-	Addr string          // where this node is, for texts
-	Self func() Identity // who this node is; zero while it belongs to no cluster
+	Addr string              // where this node is, for texts
+	Self func() rpc.Identity // who this node is; zero while it belongs to no cluster
 	// Refused is called for each refusal; nil: nobody counts.
 	Refused func()
 }
@@ -47,7 +46,7 @@ func (d *Doorman) check(ctx context.Context) (metadata.MD, error) {
 	if d.Refused != nil {
 		d.Refused()
 	}
-	return answer, WithOutcome(codes.Unavailable, NotDone, fmt.Sprintf("the node at %s is %s, not%s", d.Addr, self, meant))
+	return answer, rpc.WithOutcome(codes.Unavailable, rpc.NotDone, fmt.Sprintf("the node at %s is %s, not%s", d.Addr, self, meant))
 }
 
 // Unary is the interceptor of calls.
@@ -76,10 +75,4 @@ func (d *Doorman) Stream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo
 		return err
 	}
 	return next(srv, ss)
-}
-
-// FromNode reports whether a node, not a client, opens the stream with this path: one of raft messages, or of operations
-// that it forwards.
-func FromNode(path string) bool {
-	return strings.HasPrefix(path, "/"+peerService+"/") || path == "/"+rpc.OpsService+"/Node"
 }

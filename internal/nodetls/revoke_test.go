@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"context"
@@ -33,14 +33,14 @@ func TestARevokedCertificateEndsConnectionsBothWays(t *testing.T) {
 		{"that of a server", true, " of node n1 is revoked by the access document"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			server, client := tlsOf(t, ca.Node(1), TLSRequire), tlsOf(t, ca.Node(2), TLSRequire)
+			server, client := tlsOf(t, ca.Node(1), Require), tlsOf(t, ca.Node(2), Require)
 			addr := whoCalls(t, server)
-			cc, err := grpc.NewClient("passthrough:///"+addr, append(DialOptions(), client.DialOptions()...)...)
+			cc, err := grpc.NewClient("passthrough:///"+addr, append(rpc.DialOptions(), client.DialOptions()...)...)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer cc.Close()
-			s, err := OpenBatch(t.Context(), cc, ClassClient)
+			s, err := rpc.OpenBatch(t.Context(), cc, rpc.ClassClient)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"crypto/x509"
@@ -13,7 +13,7 @@ import (
 // Accepted is an open connection to a port that serves both gRPC and HTTP/1.1.
 type Accepted struct {
 	net.Conn
-	Remote Remote
+	Remote rpc.Remote
 	// ServerName is the host name that the client has sent in the TLS handshake, if any.
 	ServerName string
 	// HTTP2 reports whether the client has begun with the preface of HTTP/2, as gRPC does.
@@ -36,7 +36,7 @@ const needsHTTPS = "this port accepts only TLS: use an https:// endpoint, and gi
 func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 	a, who := &Accepted{Conn: c}, rpc.PlainInfo
 	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
-		if t.Mode() != TLSOff {
+		if t.Mode() != Off {
 			terms := offer{protocols: []string{"h2", "http/1.1"}, tls12: true, nameless: true}
 			c, who, err = t.greet(c, terms, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
 			if err != nil {

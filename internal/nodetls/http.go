@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"bufio"
@@ -28,7 +28,7 @@ type Probe func(*http.Request) (code int, text string)
 // and does not count as a client without TLS. A request with credentials is no probe: its sender should learn that they
 // were not encrypted.
 func (t *TLS) ListenWithProbes(l net.Listener, probes map[string]Probe) net.Listener {
-	if t.Mode() == TLSOff {
+	if t.Mode() == Off {
 		return l
 	}
 	return &webListener{Listener: l, t: t, probes: probes}

@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"bytes"
@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/shardd/shardd/internal/rpc"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/codes"
@@ -30,7 +31,7 @@ func answerPlain(c net.Conn, why string) {
 	if f.WriteSettings() != nil {
 		return
 	}
-	refused := WithOutcome(codes.Unavailable, NotDone, why)
+	refused := rpc.WithOutcome(codes.Unavailable, rpc.NotDone, why)
 	for {
 		frame, err := f.ReadFrame()
 		if err != nil {

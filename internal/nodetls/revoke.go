@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"crypto/x509"

@@ -1,4 +1,4 @@
-package transport
+package rpcserver
 
 import (
 	"bytes"
@@ -11,6 +11,7 @@ import (
 	"sync"
 	"testing"
 
+	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
@@ -21,21 +22,23 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 )
 
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
 // opsServer serves operation streams and an ordinary protobuf service on one port.
-func opsServer(t *testing.T, serve func(Class, *Stream) error) *grpc.ClientConn {
+func opsServer(t *testing.T, serve func(rpc.Class, *rpc.Stream) error) *grpc.ClientConn {
 	t.Helper()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	srv := grpc.NewServer(append(ServerOptions(), grpc.WaitForHandlers(true))...)
+	srv := grpc.NewServer(append(Options(), grpc.WaitForHandlers(true))...)
 	RegisterBatch(srv, serve)
 	healthpb.RegisterHealthServer(srv, health.NewServer())
 	var wg sync.WaitGroup
 	wg.Go(func() { srv.Serve(lis) })
 	t.Cleanup(wg.Wait)
 	t.Cleanup(srv.Stop)
-	conn, err := grpc.NewClient(lis.Addr().String(), DialOptions()...)
+	conn, err := grpc.NewClient(lis.Addr().String(), rpc.DialOptions()...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +47,7 @@ func opsServer(t *testing.T, serve func(Class, *Stream) error) *grpc.ClientConn 
 }
 
 // echo answers every frame with the class and the frame.
-func echo(class Class, s *Stream) error {
+func echo(class rpc.Class, s *rpc.Stream) error {
 	for {
 		b, err := s.Recv()
 		if errors.Is(err, io.EOF) {
@@ -53,7 +56,7 @@ func echo(class Class, s *Stream) error {
 		if err != nil {
 			return err
 		}
-		out := append(GetBuffer(len(b)+8), class.String()...)
+		out := append(rpc.GetBuffer(len(b)+8), class.String()...)
 		if err := s.Send(append(out, b...)); err != nil {
 			return err
 		}
@@ -62,8 +65,8 @@ func echo(class Class, s *Stream) error {
 
 func TestBatchStreamCarriesFramesOfAllSizesBothWays(t *testing.T) {
 	conn := opsServer(t, echo)
-	for _, class := range []Class{ClassClient, ClassNode} {
-		s, err := OpenBatch(t.Context(), conn, class)
+	for _, class := range []rpc.Class{rpc.ClassClient, rpc.ClassNode} {
+		s, err := rpc.OpenBatch(t.Context(), conn, class)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -71,7 +74,7 @@ func TestBatchStreamCarriesFramesOfAllSizesBothWays(t *testing.T) {
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			for i, n := range sizes {
-				if err := s.Send(append(GetBuffer(n), bytes.Repeat([]byte{byte(i)}, n)...)); err != nil {
+				if err := s.Send(append(rpc.GetBuffer(n), bytes.Repeat([]byte{byte(i)}, n)...)); err != nil {
 					t.Error(err)
 				}
 			}
@@ -92,7 +95,7 @@ func TestBatchStreamCarriesFramesOfAllSizesBothWays(t *testing.T) {
 
 func TestFramesThatWereReceivedAreNeverReused(t *testing.T) {
 	conn := opsServer(t, echo)
-	s, err := OpenBatch(t.Context(), conn, ClassClient)
+	s, err := rpc.OpenBatch(t.Context(), conn, rpc.ClassClient)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -100,7 +103,7 @@ func TestFramesThatWereReceivedAreNeverReused(t *testing.T) {
 	var kept [][]byte
 	for i := range 200 {
 		want := bytes.Repeat([]byte{byte(i)}, 500+i*50)
-		if err := s.Send(append(GetBuffer(len(want)), want...)); err != nil {
+		if err := s.Send(append(rpc.GetBuffer(len(want)), want...)); err != nil {
 			t.Fatal(err)
 		}
 		b, err := s.Recv()
@@ -118,7 +121,7 @@ func TestFramesThatWereReceivedAreNeverReused(t *testing.T) {
 
 func TestSeveralSendersShareAStream(t *testing.T) {
 	conn := opsServer(t, echo)
-	s, err := OpenBatch(t.Context(), conn, ClassClient)
+	s, err := rpc.OpenBatch(t.Context(), conn, rpc.ClassClient)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +130,7 @@ func TestSeveralSendersShareAStream(t *testing.T) {
 	for i := range 8 {
 		wg.Go(func() {
 			for j := range 50 {
-				if err := s.Send(fmt.Appendf(GetBuffer(16), "%d/%d", i, j)); err != nil {
+				if err := s.Send(fmt.Appendf(rpc.GetBuffer(16), "%d/%d", i, j)); err != nil {
 					t.Error(err)
 				}
 			}
@@ -156,8 +159,8 @@ func TestProtobufServicesShareThePortAndTheConnection(t *testing.T) {
 }
 
 func TestStreamThatIsNoOperationStreamIsRefused(t *testing.T) {
-	served := make(chan Class, 10)
-	conn := opsServer(t, func(c Class, _ *Stream) error { served <- c; return nil })
+	served := make(chan rpc.Class, 10)
+	conn := opsServer(t, func(c rpc.Class, _ *rpc.Stream) error { served <- c; return nil })
 	late := append([]byte("SHARDOPS"), 0, 9, 0, 12)
 	for name, c := range map[string]struct {
 		first []byte
@@ -185,8 +188,8 @@ func TestStreamThatIsNoOperationStreamIsRefused(t *testing.T) {
 }
 
 func TestErrorOfTheServingSideReachesTheOther(t *testing.T) {
-	conn := opsServer(t, func(Class, *Stream) error { return status.Error(codes.ResourceExhausted, "enough") })
-	s, err := OpenBatch(t.Context(), conn, ClassClient)
+	conn := opsServer(t, func(rpc.Class, *rpc.Stream) error { return status.Error(codes.ResourceExhausted, "enough") })
+	s, err := rpc.OpenBatch(t.Context(), conn, rpc.ClassClient)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -221,18 +224,18 @@ func TestRefusalThatIsFasterThanTheFirstFrameHasItsReason(t *testing.T) {
 	refuse := func(any, grpc.ServerStream, *grpc.StreamServerInfo, grpc.StreamHandler) error {
 		return status.Error(codes.Unavailable, "somebody else")
 	}
-	srv := grpc.NewServer(append(ServerOptions(), grpc.StreamInterceptor(refuse))...)
+	srv := grpc.NewServer(append(Options(), grpc.StreamInterceptor(refuse))...)
 	RegisterBatch(srv, echo)
 	var wg sync.WaitGroup
 	wg.Go(func() { srv.Serve(lis) })
 	t.Cleanup(wg.Wait)
 	t.Cleanup(srv.Stop)
-	conn, err := grpc.NewClient(lis.Addr().String(), DialOptions()...)
+	conn, err := grpc.NewClient(lis.Addr().String(), rpc.DialOptions()...)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	_, err = OpenBatch(t.Context(), endedStreams{conn}, ClassNode)
+	_, err = rpc.OpenBatch(t.Context(), endedStreams{conn}, rpc.ClassNode)
 	if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "somebody else") {
 		t.Errorf("got %v", err)
 	}
@@ -240,12 +243,12 @@ func TestRefusalThatIsFasterThanTheFirstFrameHasItsReason(t *testing.T) {
 
 func TestClosedStreamUnblocksBothSides(t *testing.T) {
 	ended := make(chan error, 1)
-	conn := opsServer(t, func(_ Class, s *Stream) error {
+	conn := opsServer(t, func(_ rpc.Class, s *rpc.Stream) error {
 		_, err := s.Recv()
 		ended <- err
 		return err
 	})
-	s, err := OpenBatch(t.Context(), conn, ClassNode)
+	s, err := rpc.OpenBatch(t.Context(), conn, rpc.ClassNode)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -262,7 +265,7 @@ func TestClosedStreamUnblocksBothSides(t *testing.T) {
 	case <-t.Context().Done():
 	default:
 	}
-	if err := s.Send(make([]byte, MaxMessageSize+1)); err == nil {
+	if err := s.Send(make([]byte, rpc.MaxMessageSize+1)); err == nil {
 		t.Error("sent more than a message may hold")
 	}
 }

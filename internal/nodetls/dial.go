@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"context"
@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 )
 
 // DialOptions returns what a connection to a node needs in addition to DialOptions of the package, behind them.
@@ -18,13 +19,13 @@ func (t *TLS) DialOptions() []grpc.DialOption { return t.DialOptionsVia(nil) }
 // DialOptionsVia is DialOptions for connections that dial makes. A nil dial means TCP.
 func (t *TLS) DialOptionsVia(dial func(ctx context.Context, addr string) (net.Conn, error)) (opts []grpc.DialOption) {
 	switch t.Mode() {
-	case TLSAccept:
+	case Accept:
 		opts = append(opts, rpc.WithHandshake("either", t.clientHandshake))
-	case TLSRequire:
+	case Require:
 		opts = append(opts, rpc.WithHandshake("tls", t.clientHandshake))
 	}
 	switch {
-	case t.Mode() == TLSAccept:
+	case t.Mode() == Accept:
 		if dial == nil {
 			dial = dialTCP
 		}
@@ -44,7 +45,7 @@ func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
 // clientHandshake opens a connection that this end has dialled.
 func (t *TLS) clientHandshake(ctx context.Context, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	s, open := raw.(*rpc.Sealed) // by dialEither
-	if !open && t.mode == TLSAccept {
+	if !open && t.mode == Accept {
 		return raw, rpc.PlainInfo, nil
 	}
 	if !open {
@@ -68,7 +69,7 @@ func (t *TLS) dialEither(ctx context.Context, dial func(context.Context, string)
 	if err != nil {
 		return nil, err
 	}
-	intake.SetUserTimeout(raw, UserTimeout) // gRPC sets it only on connections that it knows
+	intake.SetUserTimeout(raw, rpcserver.UserTimeout) // gRPC sets it only on connections that it knows
 	s, err := rpc.Handshake(ctx, t.own, raw)
 	if err == nil {
 		return s, nil

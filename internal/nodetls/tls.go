@@ -1,4 +1,9 @@
-package transport
+// Package nodetls is a node's side of TLS, on the connections that it accepts and on those that it dials. A server tells TLS from
+// plain text by the first byte. TLS runs below package intake, which inspects the decrypted data.
+//
+// The certificate identifies the other end: handlers get the identity from CallerOf, and a dialer sends a call or stream only to the
+// intended node. These checks run when a connection or stream opens, so the only cost per frame is encryption.
+package nodetls
 
 import (
 	"cmp"
@@ -26,28 +31,28 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 )
 
-// TLSMode says what an end does about others that speak no TLS.
-type TLSMode uint8
+// Mode says what an end does about others that speak no TLS.
+type Mode uint8
 
 // Modes. A cluster moves from the first to the last by way of the one between, node by node.
 const (
-	TLSOff     TLSMode = 0 // this end speaks none itself
-	TLSAccept  TLSMode = 1 // TLS with those that speak it, plain with the others
-	TLSRequire TLSMode = 2 // TLS or nothing
+	Off     Mode = 0 // this end speaks none itself
+	Accept  Mode = 1 // TLS with those that speak it, plain with the others
+	Require Mode = 2 // TLS or nothing
 )
 
 var tlsModes = []string{"off", "accept", "require"}
 
 // String returns the word of the setting.
-func (m TLSMode) String() string { return tlsModes[min(int(m), len(tlsModes)-1)] }
+func (m Mode) String() string { return tlsModes[min(int(m), len(tlsModes)-1)] }
 
-// ParseTLSMode reads what String returns.
-func ParseTLSMode(s string) (TLSMode, error) {
+// ParseMode reads what String returns.
+func ParseMode(s string) (Mode, error) {
 	i := slices.Index(tlsModes, s)
 	if i < 0 {
-		return TLSOff, fmt.Errorf("%q is not one of off, accept and require", s)
+		return Off, fmt.Errorf("%q is not one of off, accept and require", s)
 	}
-	return TLSMode(i), nil
+	return Mode(i), nil
 }
 
 // TLS is one end's part in encrypted connections: what it shows, whom it trusts, and what it does where the other end
@@ -57,7 +62,7 @@ func ParseTLSMode(s string) (TLSMode, error) {
 // streams go to no other node than the one that they are meant for (see Caller).
 type TLS struct {
 	own     *pki.Credentials
-	mode    TLSMode
+	mode    Mode
 	log     *slog.Logger
 	logged  atomic.Pointer[time.Time] // when a refusal was last logged; a Time is immune to jumps of the wall clock
 	opened  *prometheus.CounterVec
@@ -69,8 +74,8 @@ type TLS struct {
 	removals   pki.Removals
 }
 
-// NewTLS returns the part of an end with these credentials. A dialler needs neither log nor metrics: nil is none.
-func NewTLS(own *pki.Credentials, mode TLSMode, log *slog.Logger, reg prometheus.Registerer) *TLS {
+// New returns the part of an end with these credentials. A dialler needs neither log nor metrics: nil is none.
+func New(own *pki.Credentials, mode Mode, log *slog.Logger, reg prometheus.Registerer) *TLS {
 	log = cmp.Or(log, slog.New(slog.DiscardHandler))
 	f := promutil.Shared(reg)
 	return &TLS{
@@ -84,9 +89,9 @@ func NewTLS(own *pki.Credentials, mode TLSMode, log *slog.Logger, reg prometheus
 }
 
 // Mode returns the mode, also of nil.
-func (t *TLS) Mode() TLSMode {
+func (t *TLS) Mode() Mode {
 	if t == nil {
-		return TLSOff
+		return Off
 	}
 	return t.mode
 }
@@ -105,11 +110,11 @@ func (t *TLS) PlainSince() (time.Duration, bool) {
 
 // CallerOf returns who has made the call or opened the stream with this context. On a connection without TLS that is
 // nobody.
-func CallerOf(ctx context.Context) Remote {
+func CallerOf(ctx context.Context) rpc.Remote {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		return rpc.RemoteIn(p.AuthInfo)
 	}
-	return Remote{}
+	return rpc.Remote{}
 }
 
 // opening is a connection whose first bytes were read to tell TLS from plain.
@@ -184,7 +189,7 @@ func (t *TLS) greet(c net.Conn, o offer, probe func(*opening) bool, tell func(ne
 		if probe != nil && probe(in) {
 			return nil, nil, io.EOF
 		}
-		if t.mode == TLSRequire {
+		if t.mode == Require {
 			t.refuse(refusedPlain, c, rpc.ErrPlain)
 			tell(in)
 			return nil, nil, rpc.ErrPlain
@@ -256,7 +261,7 @@ func (t *TLS) refuse(reason string, c net.Conn, err error) {
 
 // ServerOptions returns what a server needs in addition to ServerOptions of the package.
 func (t *TLS) ServerOptions() []grpc.ServerOption {
-	if t.Mode() == TLSOff {
+	if t.Mode() == Off {
 		return []grpc.ServerOption{grpc.Creds(plainAcceptor{insecure.NewCredentials()})}
 	}
 	return []grpc.ServerOption{grpc.Creds(acceptor{t})}

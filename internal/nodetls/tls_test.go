@@ -1,4 +1,4 @@
-package transport
+package nodetls
 
 import (
 	"errors"
@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -18,19 +19,23 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
-func tlsOf(t testing.TB, f pki.Files, mode TLSMode) *TLS {
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const patience = 30 * time.Second
+
+func tlsOf(t testing.TB, f pki.Files, mode Mode) *TLS {
 	t.Helper()
-	own, err := pki.Load(f, pki.Options{Node: mode == TLSAccept})
+	own, err := pki.Load(f, pki.Options{Node: mode == Accept})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return NewTLS(own, mode, nil, nil)
+	return New(own, mode, nil, nil)
 }
 
 // whoCalls serves operation streams on a port. Each answers who has opened it, as often as it is asked.
@@ -40,10 +45,12 @@ func whoCalls(t testing.TB, own *TLS, opts ...grpc.ServerOption) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	in := intake.Listen(lis, intake.Config{Conns: 100, Kept: 10, MessageBytes: 1 << 20, MaxMessage: MaxMessageSize, Node: FromNode,
-		Opened: own.Mode() != TLSOff})
-	srv := grpc.NewServer(append(append(ServerOptions(), own.ServerOptions()...), opts...)...)
-	RegisterBatch(srv, func(_ Class, s *Stream) error {
+	in := intake.Listen(lis, intake.Config{
+		Conns: 100, Kept: 10, MessageBytes: 1 << 20, MaxMessage: rpc.MaxMessageSize, Opened: own.Mode() != Off,
+		Node: func(string) bool { return false },
+	})
+	srv := grpc.NewServer(append(append(rpcserver.Options(), own.ServerOptions()...), opts...)...)
+	rpcserver.RegisterBatch(srv, func(_ rpc.Class, s *rpc.Stream) error {
 		for {
 			if _, err := s.Recv(); err != nil {
 				return nil
@@ -52,7 +59,7 @@ func whoCalls(t testing.TB, own *TLS, opts ...grpc.ServerOption) string {
 			if c := CallerOf(s.Context()); c.Encrypted {
 				who = c.Identity.String()
 			}
-			if err := s.Send(append(GetBuffer(len(who)), who...)); err != nil {
+			if err := s.Send(append(rpc.GetBuffer(len(who)), who...)); err != nil {
 				return err
 			}
 		}
@@ -67,12 +74,12 @@ func whoCalls(t testing.TB, own *TLS, opts ...grpc.ServerOption) string {
 // ask opens a stream to a node, and returns who it takes the caller for.
 func ask(t testing.TB, addr string, node base.StoreID, opts []grpc.DialOption) (string, error) {
 	t.Helper()
-	cc, err := grpc.NewClient("passthrough:///"+addr, append(DialOptions(), opts...)...)
+	cc, err := grpc.NewClient("passthrough:///"+addr, append(rpc.DialOptions(), opts...)...)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer cc.Close()
-	s, err := OpenBatch(t.Context(), NewCaller(base.ClusterID{}, nil).To(NewConn(addr, cc), node), ClassClient)
+	s, err := rpc.OpenBatch(t.Context(), rpc.NewCaller(base.ClusterID{}, nil).To(rpc.NewConn(addr, cc), node), rpc.ClassClient)
 	if err != nil {
 		return "", err
 	}
@@ -80,8 +87,8 @@ func ask(t testing.TB, addr string, node base.StoreID, opts []grpc.DialOption) (
 	return again(s)
 }
 
-func again(s *Stream) (string, error) {
-	if err := s.Send(GetBuffer(0)); err != nil && !errors.Is(err, io.EOF) {
+func again(s *rpc.Stream) (string, error) {
+	if err := s.Send(rpc.GetBuffer(0)); err != nil && !errors.Is(err, io.EOF) {
 		return "", err
 	}
 	b, err := s.Recv()
@@ -92,10 +99,10 @@ func again(s *Stream) (string, error) {
 func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 	ca, foreign := pkitest.New(t, base.ClusterID{}), pkitest.New(t, base.ClusterID{})
 	node := ca.Node(1)
-	require, accept := tlsOf(t, node, TLSRequire), tlsOf(t, node, TLSAccept)
-	dialNode := func(m TLSMode) []grpc.DialOption { return tlsOf(t, ca.Node(2), m).DialOptions() }
+	require, accept := tlsOf(t, node, Require), tlsOf(t, node, Accept)
+	dialNode := func(m Mode) []grpc.DialOption { return tlsOf(t, ca.Node(2), m).DialOptions() }
 	client := func(f pki.Files) []grpc.DialOption {
-		opts, err := ClientTLS(f.CA, f.Cert, f.Key)
+		opts, err := rpc.ClientTLS(f.CA, f.Cert, f.Key)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -124,17 +131,17 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 		no     bool
 	}{
 		{"principal", require, client(ca.Client("ops")), 0, "principal ops", false},
-		{"node", require, dialNode(TLSRequire), 1, "node n2", false},
+		{"node", require, dialNode(Require), 1, "node n2", false},
 		{"without a certificate", require, client(pki.Files{CA: ca.File}), 0, "nobody", false},
 		{"plain client, node takes both", accept, nil, 0, "plain", false},
 		{"plain client, node takes only TLS", require, nil, 0, rpc.NeedsTLS, true},
 		{"plain node", nil, client(ca.Client("ops")), 0, "the other end speaks no TLS", true},
-		{"nodes on the way to TLS", accept, dialNode(TLSAccept), 1, "node n2", false},
-		{"node on the way, the other one not yet", nil, dialNode(TLSAccept), 0, "plain", false},
+		{"nodes on the way to TLS", accept, dialNode(Accept), 1, "node n2", false},
+		{"node on the way, the other one not yet", nil, dialNode(Accept), 0, "plain", false},
 		{"client of another cluster", require, client(mixed), 0, "TLS: the certificate belongs to node n1 in cluster ", true},
 		{"node of another cluster", require, client(foreign.Client("ops")), 0, "TLS: ", true},
 		{"another node than meant", require, client(ca.Client("ops")), 3, "is n1 of cluster " + ca.Cluster.String() + ", not n3", true},
-		{"expired", NewTLS(late, TLSRequire, nil, nil), client(short), 0, rpc.RefusesUs, true},
+		{"expired", New(late, Require, nil, nil), client(short), 0, rpc.RefusesUs, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			got, err := ask(t, whoCalls(t, c.server), c.meant, c.client)
@@ -149,7 +156,7 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 			if got, _ := rpc.TLSFailureIn(status.Convert(err).Message()); got != failures[c.name] {
 				t.Errorf("%v counts as failure %d, want %d", err, got, failures[c.name])
 			}
-			if c.no && c.meant == 0 && !TLSMismatch(err) {
+			if c.no && c.meant == 0 && !rpc.TLSMismatch(err) {
 				t.Errorf("%v passes for an error that may go away", err)
 			}
 		})
@@ -160,7 +167,7 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 func TestTheErrorForAPlainClientKeepsItsReleasedText(t *testing.T) {
 	const released = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
 		"a node tls-cert, tls-key and tls-ca"
-	if !strings.Contains(rpc.NeedsTLS, released) || !TLSMismatch(errors.New(released)) {
+	if !strings.Contains(rpc.NeedsTLS, released) || !rpc.TLSMismatch(errors.New(released)) {
 		t.Errorf("the text is %q, but releases use %q", rpc.NeedsTLS, released)
 	}
 }
@@ -168,19 +175,19 @@ func TestTheErrorForAPlainClientKeepsItsReleasedText(t *testing.T) {
 func TestARenewedCertificateIsShownWithoutARestart(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	files := ca.Node(1)
-	addr := whoCalls(t, tlsOf(t, files, TLSRequire))
+	addr := whoCalls(t, tlsOf(t, files, Require))
 	var serials []string
-	opts, err := ClientTLS(ca.File, "", "")
+	opts, err := rpc.ClientTLS(ca.File, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
-	dial := func() *Stream {
-		cc, err := grpc.NewClient("passthrough:///"+addr, append(DialOptions(), opts...)...)
+	dial := func() *rpc.Stream {
+		cc, err := grpc.NewClient("passthrough:///"+addr, append(rpc.DialOptions(), opts...)...)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { cc.Close() })
-		s, err := OpenBatch(t.Context(), cc, ClassClient)
+		s, err := rpc.OpenBatch(t.Context(), cc, rpc.ClassClient)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -211,7 +218,7 @@ func TestARenewedCertificateIsShownWithoutARestart(t *testing.T) {
 func TestASlowHandshakeEndsAndHoldsNobodyUp(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	beginSlowly := func(timeout time.Duration) (addr string, slow []net.Conn) {
-		addr = whoCalls(t, tlsOf(t, ca.Node(1), TLSRequire), grpc.ConnectionTimeout(timeout))
+		addr = whoCalls(t, tlsOf(t, ca.Node(1), Require), grpc.ConnectionTimeout(timeout))
 		for _, first := range []string{"", "\x16", "\x16\x03\x01\x02\x00\x01", "P", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"} {
 			c, err := net.Dial("tcp", addr)
 			if err != nil {
@@ -225,7 +232,7 @@ func TestASlowHandshakeEndsAndHoldsNobodyUp(t *testing.T) {
 		}
 		return addr, slow
 	}
-	opts, err := ClientTLS(ca.File, "", "")
+	opts, err := rpc.ClientTLS(ca.File, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -244,31 +251,6 @@ func TestASlowHandshakeEndsAndHoldsNobodyUp(t *testing.T) {
 	}
 }
 
-func TestAStoreSpeaksOnlyForTheNodeOfItsCertificate(t *testing.T) {
-	ca := pkitest.New(t, testCluster)
-	b := newBook()
-	with := func(f pki.Files) (func(*Config), grpc.ServerOption) {
-		own := tlsOf(t, f, TLSRequire)
-		return func(c *Config) { c.DialOptions = own.DialOptions() }, own.ServerOptions()[0]
-	}
-	edit, creds := with(ca.Node(2))
-	two := start(t, b, 2, "", edit, creds)
-	edit, creds = with(ca.Node(1))
-	one := start(t, b, 1, "", edit, creds)
-	sendUntil(t, one, two, appendMsg(1, 1, []byte("x")))
-	sendUntil(t, one, two, voteMsg(2))
-
-	edit, creds = with(ca.Node(7))
-	liar := start(t, b, 3, "", edit, creds)
-	liar.tr.Send(2, []raftwire.RaftMessage{voteMsg(3)})
-	untilMetric(t, "the refusal by the one that is dialled", two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedCertificate.String()))
-	two.tr.Send(3, []raftwire.RaftMessage{voteMsg(4)})
-	untilMetric(t, "the refusal by the one that dials", two.tr.metrics.refusals.WithLabelValues("dialler", RefusedWrongID.String()))
-	if two.rec.has(voteMsg(3).Msg.Type, 3) || len(liar.rec.stepped()) != 0 {
-		t.Error("messages passed between a store and one with another's certificate")
-	}
-}
-
 func TestHTTPSpeaksTheSameTLS(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	files := ca.Node(1, "127.0.0.1")
@@ -276,7 +258,7 @@ func TestHTTPSpeaksTheSameTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, mode := range []TLSMode{TLSAccept, TLSRequire} {
+	for _, mode := range []Mode{Accept, Require} {
 		own := tlsOf(t, files, mode)
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -306,7 +288,7 @@ func TestHTTPSpeaksTheSameTLS(t *testing.T) {
 			t.Errorf("%s: https: %s", mode, got)
 		}
 		want := "nobody"
-		if mode == TLSRequire {
+		if mode == Require {
 			want = "This address takes only HTTPS.\n"
 		}
 		if got := get("http"); got != want {
