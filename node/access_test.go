@@ -123,6 +123,7 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 	for _, p := range ps {
 		p.kill(0, 1)
 	}
+	ps[2].tune = func(c *Config) { c.TLS.Mode = "off" }
 	ps[2].start()
 	eventually(t, "a node that serves alone", func(context.Context) error {
 		if ps[2].n.member.Load() == nil {

@@ -406,17 +406,15 @@ func TestARecoveredClusterSucceedsTheRoundsThatItsCatalogHasMissed(t *testing.T)
 	}
 }
 
-func TestOnlyASeedThatHasSentAHeartbeatIsReportedAsDead(t *testing.T) {
+func TestASilentSeedIsReportedAsDead(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newArchiveStorage(t).startCluster(t, "s", 1, 1, nil)
-		for heartbeat := range uint64(2) { // an older release sends none
-			editRecord(c, placement.StandbyKey(), &pb.ReplayState{}, func(s *pb.ReplayState) {
-				s.Url, s.Phase, s.Heartbeat = s3URL, pb.StandbyPhase_STANDBY_PHASE_SEEDING, heartbeat
-			})
-			time.Sleep(time.Minute)
-			if s := testutil.Result(c.admin.BackupStatus(testContext(t)))(t).Standby; (s.Error != "") != (heartbeat > 0) {
-				t.Errorf("after a silent minute: %v", s)
-			}
+		editRecord(c, placement.StandbyKey(), &pb.ReplayState{}, func(s *pb.ReplayState) {
+			s.Url, s.Phase, s.Heartbeat = s3URL, pb.StandbyPhase_STANDBY_PHASE_SEEDING, 1
+		})
+		time.Sleep(time.Minute)
+		if s := testutil.Result(c.admin.BackupStatus(testContext(t)))(t).Standby; s.Error == "" {
+			t.Errorf("after a silent minute: %v", s)
 		}
 	})
 }

@@ -338,12 +338,12 @@ func TestTheLastBaseStaysUntilItIsReplacedOrDeletedWithItsArchive(t *testing.T) 
 		sc.Cron, sc.Keep = "@every 20s", 1
 		c.startArchive(sc)
 		c.put(0, "a", "archived")
-		c.awaitPoint()
+		timeline := backup.Timeline(c.awaitPoint().Timeline)
 		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
 			return r.Method == http.MethodPut && strings.Contains(key, "archive/") && denyAll(w, r, key)
 		})
 		time.Sleep(2 * time.Minute) // backups go on, but none of them becomes a base
-		c.wantRestored("latest", "r/", c.scan("k"))
+		c.wantRestored(timeline.String(), "r/", c.scan("k"))
 
 		c.s3.SetHook(nil)
 		c.check(c.admin.RemoveBackupSchedule(testContext(t), sc.Name))

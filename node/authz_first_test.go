@@ -61,8 +61,16 @@ func TestAMemberHasTheFirstAccessDocumentWheneverItIsKilled(t *testing.T) {
 			init := &pb.InitRequest{Nodes: addrs(ps[:2])}
 			ctx, cancel := context.WithCancel(testContext(t))
 			defer cancel()
-			go ps[0].admin().Init(ctx, init) // it may die with the founder
-			<-killed.Done()
+			failure := make(chan error, 1)
+			go func() {
+				_, err := ps[0].admin().Init(ctx, init) // it may die with the founder
+				failure <- err
+			}()
+			select {
+			case <-killed.Done():
+			case <-ctx.Done():
+				t.Fatalf("the node has written no ident; init has returned %v", <-failure)
+			}
 			for _, p := range ps {
 				p.halt()
 			}

@@ -38,7 +38,10 @@ func TestARestoreUnderAnotherPrefixShowsNoRowsOfKeyspaces(t *testing.T) {
 		source.awaitPoint()
 
 		target := fresh.procs[0]
-		_, err := target.tryRestore(&pb.RestoreRequest{Url: s3URL, Prefix: base.KeyspacePrefix(testKeyspace), ToPrefix: []byte("named/")})
+		id := testutil.Result(pb.NewBackupServiceClient(p.conn).ListBackups(testContext(t), &pb.ListBackupsRequest{Url: s3URL}))(t).Backups[0].Id
+		_, err := target.tryRestore(&pb.RestoreRequest{
+			Url: s3URL, BackupId: id, Prefix: base.KeyspacePrefix(testKeyspace), ToPrefix: []byte("named/"),
+		})
 		wantPortError(t, "a prefix that names the keyspace", err, codes.FailedPrecondition, "--to-keyspace")
 		for _, c := range [][2]string{{"_etcd/absent/", "named/"}, {"_etcd/a", "_etcd/b"}} {
 			_, err = target.tryRestore(&pb.RestoreRequest{Url: s3URL, Follow: true, Token: "t", Prefix: []byte(c[0]), ToPrefix: []byte(c[1])})
@@ -48,8 +51,8 @@ func TestARestoreUnderAnotherPrefixShowsNoRowsOfKeyspaces(t *testing.T) {
 			req  *pb.RestoreRequest
 			rows int
 		}{
-			{&pb.RestoreRequest{DryRun: true}, 0}, {&pb.RestoreRequest{}, 2}, {&pb.RestoreRequest{At: "latest"}, 2},
-			{&pb.RestoreRequest{Prefix: []byte("_e")}, 1}, {&pb.RestoreRequest{Follow: true, Token: "t"}, 1},
+			{&pb.RestoreRequest{BackupId: id, DryRun: true}, 0}, {&pb.RestoreRequest{BackupId: id}, 2}, {&pb.RestoreRequest{At: "latest"}, 2},
+			{&pb.RestoreRequest{BackupId: id, Prefix: []byte("_e")}, 1}, {&pb.RestoreRequest{Follow: true, Token: "t"}, 1},
 		} {
 			c.req.Url, c.req.ToPrefix = s3URL, fmt.Appendf(nil, "old%d/", i)
 			wantRestoreNote(t, target.mustRestore(c.req), "left out")
@@ -79,7 +82,11 @@ func TestAReplacementSaysWhatHappensToTheUsers(t *testing.T) {
 		p.backUpAll("closed")
 		for _, c := range [][2]string{{"closed", "repeat any later revocation"}, {"open", "without authentication"}} {
 			for _, dryRun := range []bool{true, false} {
-				wantRestoreNote(t, p.mustRestore(&pb.RestoreRequest{Url: c[0], ReplaceKeyspaces: true, DryRun: dryRun}), c[1])
+				var last *pb.RestoreResponse
+				req := &pb.RestoreRequest{Url: c[0], ReplaceKeyspaces: true, DryRun: dryRun}
+				// The ports would demand an admin with a name.
+				testutil.Must(t, p.member().restores.Restore(testContext(t), req, func(r *pb.RestoreResponse) error { last = r; return nil }))
+				wantRestoreNote(t, last, c[1])
 			}
 		}
 	})

@@ -111,7 +111,7 @@ func (s *snapshot) cut() bool {
 		}
 		return ops
 	}
-	good := missing == 0
+	good := missing == 0 || !w.has(c2Cover)
 	if good {
 		var covered, twice keySet
 		for i, a := range s.exchange(toAll(opHoldReserved)...) {

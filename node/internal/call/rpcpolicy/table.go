@@ -143,7 +143,7 @@ var table = map[string]Policy{
 	pb.ViewService_ListViews_FullMethodName: {Allow: Principals, Redact: redactViews},
 
 	pb.RestoreService_Restore_FullMethodName:           {Allow: Admins, retry: neverUnlessDryRun, AuditResult: restoreResult},
-	pb.RestoreService_AbandonRestore_FullMethodName:    {Allow: Admins},
+	pb.RestoreService_AbandonRestore_FullMethodName:    {Allow: Admins, retry: never},
 	pb.RestoreService_Promote_FullMethodName:           {Allow: Admins, retry: idempotent},
 	pb.RestorePeerService_ReplayChanges_FullMethodName: {Allow: Nodes},
 	pb.RestorePeerService_StageRows_FullMethodName:     {Allow: Nodes},

@@ -82,7 +82,10 @@ func TestReadsLayCountedPartsOverTheRows(t *testing.T) {
 		}
 		p := &pb.ViewPlan{Ranges: []*pb.ViewRange{{}}}
 		for i, s := range []wire.Span{{Start: all.Start, End: key(15)}, {Start: key(15), End: all.End}} {
-			write(t, e, func(b *engine.Batch) { b.PutPart(base.ShardID(2+i), engine.PartName{}, part.Encode()) })
+			write(t, e, func(b *engine.Batch) {
+				b.PutPart(base.ShardID(2+i), engine.PartName{}, part.Encode())
+				b.SetApplied(base.ShardID(2+i), &engine.AppliedState{})
+			})
 			p.Shards = append(p.Shards, &pb.ViewShard{ShardId: uint64(2 + i), Start: s.Start, End: s.End, Nodes: []uint64{1},
 				Parts: []*pb.CountedPart{{Version: 9, Start: all.Start, End: all.End}}})
 		}
