@@ -40,6 +40,8 @@ func (l *lone) Complete(_ uint64, a wire.Answer) {
 	}
 }
 
+func (l *lone) poll() (worked bool) { return shard.Stepper{Store: l.Store}.Poll() }
+
 type nowhere struct{}
 
 func (nowhere) Send(base.StoreID, []raftwire.RaftMessage) {}
@@ -70,7 +72,7 @@ func newLone(b *testing.B, shards int) *lone {
 		}
 	}
 	for deadline := time.Now().Add(time.Minute); led < shards; {
-		if !l.Poll() {
+		if !l.poll() {
 			runtime.Gosched() // a sync is under way
 		}
 		if time.Now().After(deadline) {
@@ -85,7 +87,7 @@ func newLone(b *testing.B, shards int) *lone {
 func (l *lone) drain(b *testing.B) {
 	b.Helper()
 	for {
-		if !l.Poll() {
+		if !l.poll() {
 			if l.open == 0 {
 				break
 			}

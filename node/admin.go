@@ -92,7 +92,7 @@ func (n *Node) status() *pb.NodeStatusResponse {
 	resp := &pb.NodeStatusResponse{
 		Address: n.addr, Version: n.cfg.Version, Labels: n.cfg.Labels, Waiting: n.waiting(),
 		UptimeMs: uint64((n.cfg.Clock.Boot() - n.born).Milliseconds()), GoHeapBytes: heapBytes(), DiskBytes: disk,
-		CpuMs: cpuMS(), DiskFreeBytes: free, DiskLevel: n.diskLevel(), Versions: n.versions.Message(),
+		CpuMs: cpuMS(), DiskFreeBytes: free, DiskLevel: n.spaceLevel().String(), Versions: n.versions.Message(),
 		Tls: n.secure.status(), Name: n.cfg.Name,
 	}
 	if id, ok := n.eng.Ident(); ok {

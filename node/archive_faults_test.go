@@ -199,7 +199,7 @@ func TestFollowersShipForALeaderThatCannotWriteInALargerCluster(t *testing.T) {
 		broken.Store(true)
 		newLedger(1).put(t, c.procs[0], 50, 10)
 		c.wantRestored(timeOfPoint(c.awaitPoint()), "r/", c.scan("k"))
-		_, leaders := c.procs[4].member().store.Counts()
+		leaders := c.procs[4].member().store.Census().Leaders
 		if imaged := c.total(imageBytes); leaders == 0 || imaged > 0 {
 			t.Errorf("the node leads %d shards, and the archive has %.0f bytes of images", leaders, imaged)
 		}

@@ -6,7 +6,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/shard"
 )
 
 // spaceLoop tells the store how full the disk is and records disk stalls, until ctx ends.
@@ -14,9 +16,8 @@ func (m *member) spaceLoop(ctx context.Context) {
 	every := min(time.Second, m.n.cfg.Settings.ReportInterval) // the engine measures the free space once a second
 	for ctx.Err() == nil {
 		level, free, _, critical := m.n.eng.Space() // the engine logs each change of the level
-		m.store.SetSpare(spareBytes(free, critical))
-		m.store.SetSpace(level)
-		ok, detail := m.store.SyncHealthy()
+		m.store.SetSpace(level, spareBytes(free, critical))
+		ok, detail := shard.SyncHealthy(m.n.eng)
 		m.diskStalls.record(ok, detail, m.clock.Boot())
 		select {
 		case <-time.After(clock.UntilAligned(every)):
@@ -37,10 +38,10 @@ func spareBytes(free, critical uint64) int64 {
 	return int64((free - critical/2) / copies)
 }
 
-// diskLevel returns ok, low or critical.
-func (n *Node) diskLevel() string {
+// spaceLevel returns how much room the disk has.
+func (n *Node) spaceLevel() engine.SpaceLevel {
 	level, _, _, _ := n.eng.Space()
-	return level.String()
+	return level
 }
 
 // corrupt stops the replicas that have keys in a damaged file. The engine calls it with the key range of the file.

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster/health"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
+	"github.com/shardd/shardd/shard"
 )
 
 // addHealthChecks is the table of the node's health checks. A new check needs a row here, and one in docs/reference/health.md.
@@ -54,7 +55,7 @@ func (n *Node) addHealthChecks() {
 	// It asks the engine for sizes, and the metrics may still be gathered after that is closed.
 	add("quorums", health.Node, whileServing(func(m *member) result { return health.FromError(m.orphans.CheckQuorums()) }))
 	add("merges", health.Node, ofMember(func(m *member) result {
-		return health.Merges(m.store.Frozen(), shardops.MergeTicks*s.Tick)
+		return health.Merges(m.store.Census().Frozen, shardops.MergeTicks*s.Tick)
 	}))
 	add("damage", health.Finding|health.Metric, n.damageCheck)
 	add("speed", health.Finding|health.Metric, ofMember(func(m *member) result { return health.Speed(m.fitness.Verdict()) }))
@@ -110,7 +111,7 @@ func (n *Node) storeCheck() health.Result {
 	case m == nil:
 		return health.Fail("not running: %s", n.waiting())
 	}
-	if ok, detail := m.store.SyncHealthy(); !ok {
+	if ok, detail := shard.SyncHealthy(m.n.eng); !ok {
 		return health.Fail("%s", detail)
 	}
 	return health.Pass("ok")
@@ -119,14 +120,14 @@ func (n *Node) storeCheck() health.Result {
 func (n *Node) damageCheck() health.Result {
 	stopped := 0
 	if m := n.member.Load(); m != nil {
-		stopped = m.store.Faulted()
+		stopped = m.store.Census().Faulted
 	}
 	return health.Damage(n.eng, stopped)
 }
 
 // newAccountWatcher creates the part that reads the cluster's account of its data.
 func newAccountWatcher(m *member) *health.Watcher {
-	replicas, _ := m.store.Counts()
+	replicas := m.store.Census().Replicas
 	return &health.Watcher{
 		Self: m.self, Empty: replicas == 0 && m.incarnation == 1, Status: m.admin.ClusterStatus, LeadsMeta: m.leadsMeta, Clock: m.clock,
 		Reported: func() bool { return m.peers.LastReport() != 0 },

@@ -133,7 +133,8 @@ func TestLoadSplitsCutOnlyBetweenKeyspaces(t *testing.T) {
 		id := p.shardsOfKeyspace("a")[0]
 		p.awaitPlacement("the leader has sampled the load of one keyspace", func() bool {
 			load("a", "a")
-			split, err := p.member().store.LoadSplit(id)
+			sample, err := p.member().store.LoadSample(id, 0)
+			split := sample.Split
 			if err != nil || split.Key != nil {
 				t.Fatalf("the leader would split at %q, %v", split.Key, err)
 			}

@@ -85,7 +85,7 @@ func TestANewNodeRelievesAllFullOnes(t *testing.T) {
 		fresh.start()
 		eventually(t, "each full node has given up its share", func(context.Context) error {
 			for _, p := range ps {
-				if replicas, _ := p.member().store.Counts(); replicas > lowDiskShards-1 {
+				if replicas := p.member().store.Census().Replicas; replicas > lowDiskShards-1 {
 					return fmt.Errorf("%s has %d replicas", p.name, replicas)
 				}
 			}

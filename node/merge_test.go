@@ -302,7 +302,7 @@ func testAStaleReplicaOfAMergedShardIsRemoved(t *testing.T) {
 	if p := m.orphans.FindProof(testContext(t), o); !p.Merged || p.From == 0 {
 		t.Fatalf("proof %+v", p)
 	}
-	if err := m.store.RemoveMerged(testContext(t), 101, 9); err != nil {
+	if err := m.store.RemoveReplica(testContext(t), 101, 9, shard.Proof{Merged: true}); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -116,7 +116,7 @@ func TestADamagedValueCostsOneReplicaAndHealsWithoutAnOperator(t *testing.T) {
 				t.Fatalf("not repaired: %v", sick.n.damageCheck())
 			}
 			if m := sick.n.member.Load(); m != nil {
-				most = max(most, m.store.Faulted())
+				most = max(most, m.store.Census().Faulted)
 			}
 			named = named || strings.Contains(sick.n.damageCheck().Detail, ".blob")
 		}

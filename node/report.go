@@ -41,7 +41,7 @@ func (m *member) describeNode() *pb.ReportRequest {
 	_, _, low, _ := m.n.eng.Space()
 	req := &pb.ReportRequest{
 		Name: m.n.cfg.Name, HttpAddress: m.n.publicHTTP(), Labels: m.n.cfg.Labels, Version: m.n.cfg.Version,
-		DiskBytes: disk, GoHeapBytes: heapBytes(), DiskFreeBytes: free, DiskLevel: m.n.diskLevel(),
+		DiskBytes: disk, GoHeapBytes: heapBytes(), DiskFreeBytes: free, DiskLevel: m.n.spaceLevel().String(),
 		Versions: m.n.versions.Message(), DiskCapacityBytes: m.n.eng.DiskCapacity(), DiskLowBytes: low,
 		DiskLowIsDefault: m.n.cfg.Settings.LowSpaceBytes == 0,
 		CpuMillis:        m.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),

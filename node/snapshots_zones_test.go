@@ -53,7 +53,7 @@ func TestADoublingCopiesReplicasWithinTheirZones(t *testing.T) {
 		added := startInZones(t, "abc", old, prepare)
 		for _, p := range added {
 			eventually(t, "a new node has its replicas", func(context.Context) error {
-				if replicas, _ := p.member().store.Counts(); replicas < shards/2-1 {
+				if replicas := p.member().store.Census().Replicas; replicas < shards/2-1 {
 					return errPending
 				}
 				return nil
@@ -116,9 +116,9 @@ func TestTheLeaderSendsOnlyTheSnapshotsThatANearerFollowerCannot(t *testing.T) {
 		runInVirtualTime(t, name, func(t *testing.T) {
 			c := startCopyToZone(t)
 			test.meanwhile(c)
-			want, _ := c.leader.member().store.Summary(2)
+			want, _ := c.leader.member().store.Status(2)
 			eventually(t, "the receiver catches up", func(context.Context) error {
-				if got, _ := c.receiver.member().store.Summary(2); got.Applied < want.Applied {
+				if got, _ := c.receiver.member().store.Status(2); got.Applied < want.Applied {
 					return errPending
 				}
 				return nil

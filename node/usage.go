@@ -69,4 +69,4 @@ func (processUsage) CPUCapacity() time.Duration {
 	return time.Duration(cores * float64(time.Second))
 }
 
-func (u processUsage) LeaderBytes() uint64 { return uint64(u.store.LeaderLoad().Bytes()) }
+func (u processUsage) LeaderBytes() uint64 { return uint64(u.store.Census().LeaderLoad.Bytes()) }

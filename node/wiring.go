@@ -131,8 +131,8 @@ func (m *member) wireStore() (err error) {
 	}
 	m.fitness = fitness.New(fitness.Config{
 		Self: m.self, Peers: m.store.PeerStores, Links: m.transport, SyncTime: n.eng.SyncTime, OnSyncTimes: m.store.SetSyncTimes,
-		Usage: processUsage{m.store}, IgnoreSpeed: s.NoSpeedCheck,
-		DiskLevel: m.store.DiskLevel, OnDisk: onDisk, OnChange: m.updateLeading, Clock: m.clock, Logger: log, Registerer: n.reg,
+		Usage: processUsage{m.store}, IgnoreSpeed: s.NoSpeedCheck, DiskLevel: func() uint8 { return uint8(n.spaceLevel()) },
+		OnDisk: onDisk, OnChange: m.updateLeading, Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	return nil
 }

@@ -196,7 +196,7 @@ type Config struct {
 
 	// Upkeep recognizes the writes that have to store a little in order to free space. It gets the encoded steps of a write, and
 	// returns how many bytes they add. Such writes are still accepted where other puts are refused for lack of space, within the
-	// limit of SetSpare. It must not block. Nil means that there are no such writes.
+	// spare bytes of SetSpace. It must not block. Nil means that there are no such writes.
 	Upkeep func(steps []byte) (bytes int64, ok bool)
 
 	// OnSplit is called for every split that is applied here, once both sides are visible. It gets the descriptors

@@ -170,6 +170,9 @@ func (c *cluster) start(n *testNode) {
 	if n.store, err = New(cfg); err != nil {
 		c.t.Fatal(err)
 	}
+	if cfg.Liveness != nil {
+		n.noteReleases(cfg.Liveness)
+	}
 	n.inline = n.store.cfg.InlineBytes
 	at := c.net.Node(n.id, n.store)
 	at.SetIncarnation(n.life)
@@ -277,7 +280,7 @@ func (c *cluster) drain() {
 				worked = n.store.installs.poll() || worked
 				return
 			}
-			worked = n.store.Poll() || worked
+			worked = n.store.poll() || worked
 		})
 		c.each(func(n *testNode) { worked = n.ship.ship() || worked })
 		for c.net.Step() {
@@ -308,7 +311,7 @@ func (c *cluster) settle() {
 
 // untilStalled waits until the store has noticed a held sync, which takes a second on the real clock.
 func (n *testNode) untilStalled() {
-	for ok := true; ok; ok, _ = n.store.SyncHealthy() {
+	for ok := true; ok; ok, _ = SyncHealthy(n.store.engine) {
 		time.Sleep(time.Millisecond)
 	}
 }
@@ -316,7 +319,7 @@ func (n *testNode) untilStalled() {
 func (c *cluster) tick() {
 	c.clock.now.Add(int64(100 * time.Millisecond))
 	c.beat()
-	c.each(func(n *testNode) { n.store.TickAll() })
+	c.each(func(n *testNode) { n.store.tick(true) })
 	c.settle()
 	if c.live {
 		c.checkHolders()
@@ -607,20 +610,6 @@ func (c *cluster) newMonitor(n *testNode) *liveness.Monitor {
 				n.sender.(*lateSender).to.(*simnet.Node).SendLiveness(to, payload)
 			}
 		},
-		Disk:        func() uint8 { return n.store.DiskLevel() },
-		OnDisk:      func(s base.StoreID, level uint8) { n.store.OnDisk(s, level) },
-		WriteRate:   func() uint64 { return n.store.WriteRate() },
-		OnWriteRate: func(s base.StoreID, rate uint64) { n.store.OnWriteRate(s, rate) },
-		OnLapse:     func(s base.StoreID, epoch uint64) { n.store.OnLapse(s, epoch) },
-		OnSupport:   func(s base.StoreID, epoch uint64, fresh bool) { n.store.OnSupport(s, epoch, fresh) },
-		OnReleased: func(s base.StoreID, items []liveness.Group) {
-			n.released = append(n.released, items...)
-			if !n.deaf {
-				n.store.OnReleased(s, items)
-			}
-		},
-		Leads:   func(g liveness.Group) bool { return n.store.Leads(g) },
-		Follows: func(s base.StoreID) []liveness.Group { return n.store.Follows(s) },
 	}
 	if n.life > 1 {
 		cfg.Recorded = max(testPromise, n.recorded)
@@ -692,4 +681,16 @@ func (c *cluster) beat() {
 		for c.net.Step() {
 		}
 	}
+}
+
+// noteReleases records the releases that a new store hears of, and keeps them from a deaf one.
+func (n *testNode) noteReleases(m *liveness.Monitor) {
+	hooks := n.store.hooks()
+	hooks.OnReleased = func(from base.StoreID, items []liveness.Group) {
+		n.released = append(n.released, items...)
+		if !n.deaf {
+			n.store.onReleased(from, items)
+		}
+	}
+	m.Attach(hooks)
 }

@@ -518,7 +518,7 @@ func TestAReleaseThatOvertakesTheLeadersLastWordsStands(t *testing.T) {
 	r := two.store.replicas.lookup(7)
 	term := c.termOf(lead, 7)
 	lead.paused, c.nodes[3].paused = true, true
-	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	two.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	c.drain()
 	if r.grant.Load() != nil {
 		t.Fatal("the promise stays")
@@ -537,7 +537,7 @@ func TestAReleaseStandsWhileTheLeadersLastMessagesWaitForTheDisk(t *testing.T) {
 	c.write(lead, op(wire.OpPut, 7, "b", "1"), newAnswers(t), time.Hour)
 	c.drain()
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 2 })
-	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	two.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	for range 2 * testPromise / two.store.cfg.Tick {
 		c.tickDraining(two)
 	}
@@ -580,7 +580,7 @@ func (c *cluster) ticksAlone(n *testNode, most int, each func(), cond func() boo
 			c.t.Fatalf("not within %d ticks", most)
 		}
 		c.clock.now.Add(int64(n.store.cfg.Tick))
-		n.store.TickAll()
+		n.store.tick(true)
 		n.passes()
 		each()
 	}
@@ -737,7 +737,7 @@ func TestIdleShardsKeepTheirLeadersWithoutProcessorTime(t *testing.T) {
 						}
 					}
 					n.live.Tick(n.Boot())
-					n.store.TickAll()
+					n.store.tick(true)
 				})
 				c.settle()
 			}

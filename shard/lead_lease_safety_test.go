@@ -209,7 +209,7 @@ func TestAReleaseOfAnEarlierTermEndsNoLaterPromise(t *testing.T) {
 	if r.activeGrant(three.Boot()) == nil {
 		t.Fatal("store 3 has made no promise")
 	}
-	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	three.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
 	if r.activeGrant(three.Boot()) == nil {
 		t.Errorf("a release of term %d has ended the promise of term %d", term, c.termOf(lead, 7))
@@ -297,7 +297,7 @@ func TestOnlyTheLeadersStoreReleasesItsFollowers(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
 	_, r := two.on()
-	two.store.OnReleased(3, []liveness.Group{{Shard: 7, Term: c.termOf(lead, 7)}})
+	two.store.onReleased(3, []liveness.Group{{Shard: 7, Term: c.termOf(lead, 7)}})
 	two.passes()
 	if p := r.activeGrant(two.Boot()); p == nil || p.store != 1 {
 		t.Errorf("store 3 has ended what store 2 promised store 1: %+v", p)

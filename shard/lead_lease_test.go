@@ -152,7 +152,7 @@ func TestFollowersOfASupportedStoreNeverCampaign(t *testing.T) {
 		c.clock.now.Add(int64(100 * time.Millisecond))
 		lead.live.Tick(lead.Boot())
 		c.beat()
-		c.each(func(n *testNode) { n.store.TickAll() })
+		c.each(func(n *testNode) { n.store.tick(true) })
 		c.settle()
 	}
 	for _, id := range []base.StoreID{2, 3} {
@@ -450,12 +450,12 @@ func TestAReleaseOfAnEarlierReplicaEndsNoLeaseGrant(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
 	r, term := two.store.replicas.lookup(7), c.termOf(lead, 7)
-	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term, Follower: r.id + 1}})
+	two.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term, Follower: r.id + 1}})
 	two.passes()
 	if r.activeGrant(two.Boot()) == nil || r.worker.election.queued {
 		t.Fatal("the promise has ended")
 	}
-	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term, Follower: r.id}})
+	two.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term, Follower: r.id}})
 	two.passes()
 	if r.activeGrant(two.Boot()) != nil {
 		t.Fatal("its own release did not end the promise")
@@ -472,7 +472,7 @@ func TestAReleasedFollowerFirstWaitsForTheNextLeader(t *testing.T) {
 	if rank, ok := three.store.workerOf(7).queue.rank(r, 1); !ok || rank != 0 {
 		t.Fatalf("turn %d (%t)", rank, ok)
 	}
-	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	three.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
 	if st := r.worker.rn.BasicStatus(); st.RaftState != raft.StateFollower || !r.worker.election.queued {
 		t.Fatalf("%s at once", st.RaftState)
@@ -484,7 +484,7 @@ func TestAReleasedFollowerFirstWaitsForTheNextLeader(t *testing.T) {
 			t.Fatal("it never stands")
 		}
 		c.clock.now.Add(int64(three.store.cfg.Tick))
-		three.store.TickAll()
+		three.store.tick(true)
 		three.passes()
 	}
 	if ticks < rankTicks {
@@ -525,7 +525,7 @@ func TestALateAppendOfALeaderThatGaveUpStopsNoElection(t *testing.T) {
 	c, _ := liveShard(t, nil)
 	three := c.nodes[3]
 	r, term := three.store.replicas.lookup(7), c.termOf(three, 7)
-	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	three.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
 	three.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	three.passes()
@@ -538,7 +538,7 @@ func TestALateAppendOfALeaderThatGaveUpStopsNoElection(t *testing.T) {
 			t.Fatal("it does not stand in its turn")
 		}
 		c.clock.now.Add(int64(three.store.cfg.Tick))
-		three.store.TickAll()
+		three.store.tick(true)
 		three.passes()
 	}
 }
@@ -556,7 +556,7 @@ func TestAReleaseReachesAReplicaThatHasStopped(t *testing.T) {
 	if !r.worker.disposed() || r.activeGrant(three.Boot()) == nil {
 		t.Fatalf("disposed %t, bound %v", r.worker.disposed(), r.activeGrant(three.Boot()))
 	}
-	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
+	three.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
 	if r.activeGrant(three.Boot()) != nil || r.worker.election.queued {
 		t.Fatalf("bound %v, queued %t", r.activeGrant(three.Boot()), r.worker.election.queued)
@@ -569,10 +569,10 @@ func TestAskedAStoreSaysWhatItDoesNotLead(t *testing.T) {
 	term := c.termOf(lead, 7)
 	g := liveness.Group{Shard: 7, Term: term}
 	mine := liveness.Group{Shard: 7, Term: term, Follower: 2}
-	if got := c.nodes[2].store.Follows(1); len(got) != 1 || got[0] != mine {
+	if got := c.nodes[2].store.follows(1); len(got) != 1 || got[0] != mine {
 		t.Fatalf("store 2 follows %v on store 1", got)
 	}
-	if got := c.nodes[2].store.Follows(3); len(got) != 0 {
+	if got := c.nodes[2].store.follows(3); len(got) != 0 {
 		t.Fatalf("store 2 follows %v on store 3", got)
 	}
 	for _, tc := range []struct {
@@ -581,7 +581,7 @@ func TestAskedAStoreSaysWhatItDoesNotLead(t *testing.T) {
 		want bool
 	}{{lead, g, true}, {lead, mine, true}, {lead, liveness.Group{Shard: 7, Term: term - 1}, false}, {lead, liveness.Group{Shard: 9, Term: 1}, false},
 		{c.nodes[2], g, false}} {
-		if got := tc.n.store.Leads(tc.g); got != tc.want {
+		if got := tc.n.store.leads(tc.g); got != tc.want {
 			t.Errorf("%s leads %v: %t", tc.n.id, tc.g, got)
 		}
 	}
@@ -609,7 +609,7 @@ func TestAQueuedElectionIsCheckedAgainWhenItsTurnComes(t *testing.T) {
 	for _, id := range []base.StoreID{2, 3} {
 		n := c.nodes[id]
 		epoch := n.live.Epoch(1, n.Boot())
-		n.store.OnLapse(1, epoch)
+		n.store.onLapse(1, epoch)
 	}
 	c.ticks(30)
 	if got := c.termOf(lead, 7); got != term || c.leader(7) != lead {

@@ -48,9 +48,9 @@ func (s *Store) Liveness(from base.StoreID, incarnation uint64, payload []byte) 
 
 // PeerStores returns the other stores that have a replica of a shard of this store, ascending. This store exchanges
 // beats with them. It looks through the descriptors only if one has changed since the last call.
-func (s *Store) PeerStores() []base.StoreID { return s.peerStores.PeerStores() }
+func (s *Store) PeerStores() []base.StoreID { return s.peerStores.list() }
 
-func (p *peerStores) PeerStores() []base.StoreID {
+func (p *peerStores) list() []base.StoreID {
 	s := p.store
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -95,13 +95,22 @@ type peerStores struct {
 // changed is called after a descriptor or a replica was published or removed.
 func (p *peerStores) changed() { p.changes.Add(1) }
 
-// OnLapse is the function for liveness.Config.OnLapse.
-func (s *Store) OnLapse(store base.StoreID, epoch uint64) {
+// hooks returns what the Monitor needs of the store.
+func (s *Store) hooks() liveness.Hooks {
+	return liveness.Hooks{
+		Disk: func() uint8 { return uint8(s.space.level()) }, OnDisk: s.OnDisk,
+		WriteRate: s.admissions.ownRate.Load, OnWriteRate: s.admissions.onWriteRate,
+		OnLapse: s.onLapse, OnSupport: s.onSupport, OnReleased: s.onReleased, Leads: s.leads, Follows: s.follows,
+	}
+}
+
+// onLapse is liveness.Hooks.OnLapse.
+func (s *Store) onLapse(store base.StoreID, epoch uint64) {
 	s.peerStores.tellWorkers(liveEvent{kind: storeLapsed, store: store, epoch: epoch})
 }
 
-// OnSupport is the function for liveness.Config.OnSupport.
-func (s *Store) OnSupport(store base.StoreID, _ uint64, _ bool) {
+// onSupport is liveness.Hooks.OnSupport.
+func (s *Store) onSupport(store base.StoreID, _ uint64, _ bool) {
 	s.peerStores.supporters.Lock()
 	s.peerStores.supporters.held[store] = true
 	s.peerStores.supporters.Unlock()
@@ -111,8 +120,8 @@ func (s *Store) OnSupport(store base.StoreID, _ uint64, _ bool) {
 	}
 }
 
-// OnReleased is the function for liveness.Config.OnReleased.
-func (s *Store) OnReleased(from base.StoreID, items []liveness.Group) {
+// onReleased is liveness.Hooks.OnReleased.
+func (s *Store) onReleased(from base.StoreID, items []liveness.Group) {
 	parts := make([][]liveness.Group, len(s.workers))
 	for _, g := range items {
 		i := s.pool.Worker(uint64(g.Shard))
@@ -125,11 +134,11 @@ func (s *Store) OnReleased(from base.StoreID, items []liveness.Group) {
 	}
 }
 
-// Leads is the function for liveness.Config.Leads: it reports whether this store still leads a group in a term. The
+// leads is liveness.Hooks.Leads: it reports whether this store still leads a group in a term. The
 // answer for a removed follower is no. That follower may not know of its removal, and would wait in silence for as long
-// as the term lasts. A follower that the lease may still count must not get that answer, so Leads goes by the
+// as the term lasts. A follower that the lease may still count must not get that answer, so leads goes by the
 // configuration of the lease, which may be behind the applied one.
-func (s *Store) Leads(g liveness.Group) bool {
+func (s *Store) leads(g liveness.Group) bool {
 	r := s.replicas.lookup(g.Shard)
 	if r == nil {
 		return false
@@ -140,8 +149,8 @@ func (s *Store) Leads(g liveness.Group) bool {
 	return l.term == g.Term && l.leader == r.id && (g.Follower == 0 || d == nil || !removed(d, g.Follower))
 }
 
-// Follows is the function for liveness.Config.Follows.
-func (s *Store) Follows(store base.StoreID) (out []liveness.Group) {
+// follows is liveness.Hooks.Follows.
+func (s *Store) follows(store base.StoreID) (out []liveness.Group) {
 	s.replicas.RLock()
 	defer s.replicas.RUnlock()
 	for id, r := range s.replicas.byShard {

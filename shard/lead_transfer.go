@@ -438,7 +438,7 @@ func (h *handOver) reasons() (errs []error) {
 // checkDisk looks whether the disk takes syncs, and hands the leaderships over if it does not.
 func (x *transfers) checkDisk() {
 	w := x.w
-	ok, _ := w.store.SyncHealthy()
+	ok, _ := SyncHealthy(w.store.engine)
 	if !ok && !x.stalled {
 		x.stalledAt = w.now
 	}

@@ -449,7 +449,7 @@ func TestLeadershipsStayWhereAllDisksStandStill(t *testing.T) {
 	for range 3 {
 		c.clock.now.Add(int64(n.store.cfg.Tick))
 		c.beat()
-		c.each(func(n *testNode) { n.store.TickAll() })
+		c.each(func(n *testNode) { n.store.tick(true) })
 		c.drain()
 	}
 	for _, f := range release {

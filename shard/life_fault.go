@@ -180,18 +180,6 @@ func (s *Store) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
 	return stopped
 }
 
-// Faulted returns how many replicas on this store have stopped for good.
-func (s *Store) Faulted() (n int) {
-	s.replicas.RLock()
-	defer s.replicas.RUnlock()
-	for _, r := range s.replicas.byShard {
-		if r.faulted.Load() != nil {
-			n++
-		}
-	}
-	return n
-}
-
 // Forgotten entries. Raft relies on every replica to keep what it has synced. A store that runs on an old copy of its
 // data breaks that. If that is not found out when the store starts, the groups find it out here, before raft acts on
 // it:
@@ -272,9 +260,9 @@ func (f *faults) quarantine(r *replica, why string) {
 }
 
 // KeptAside returns the names and reasons of the replicas here that are kept aside.
-func (s *Store) KeptAside() (out []string) { return s.faults.KeptAside() }
+func (s *Store) KeptAside() (out []string) { return s.faults.listAside() }
 
-func (f *faults) KeptAside() (out []string) {
+func (f *faults) listAside() (out []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	left := f.aside[:0]

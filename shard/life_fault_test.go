@@ -141,7 +141,7 @@ func TestForgottenAcknowledgementsAreNotCounted(t *testing.T) {
 				t.Error("the follower goes on")
 			}
 		default:
-			follower.store.Poll()
+			follower.store.poll()
 		}
 	}
 	if st, _ := follower.store.Status(7); !strings.Contains(st.Faulted, "old copy") || st.KeptAside {
@@ -294,7 +294,7 @@ func TestAStoreStartsWithoutTheReplicasWhoseLogsAreDamaged(t *testing.T) {
 				}
 			}
 		}
-		if n == 0 || n > shards/2 || life > 0 && n != stopped || n != s.Faulted() {
+		if n == 0 || n > shards/2 || life > 0 && n != stopped || n != s.Census().Faulted {
 			t.Errorf("start %d: %d of %d replicas have stopped, %d at the first", life, n, shards, stopped)
 		}
 		// The first try to load the replicas has failed half way, and must leave nothing behind.

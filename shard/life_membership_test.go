@@ -614,8 +614,8 @@ func TestNoShardStaysJointWhenItsLeadersDie(t *testing.T) {
 			ch := c.change(c.nodes[1], 7, 0, promote(4), demote(target))
 			for range after { // so many messages get through
 				c.each(func(n *testNode) {
-					for n.store.Poll() {
-						for n.store.workers[0].syncing > 0 && !n.store.Poll() {
+					for n.store.poll() {
+						for n.store.workers[0].syncing > 0 && !n.store.poll() {
 						}
 					}
 				})

@@ -47,23 +47,39 @@ func (e *RecoverError) Error() string {
 // recoverPause is the time between two looks at a replica that has not applied its log yet.
 const recoverPause = 10 * time.Millisecond
 
-// Recover makes a replica the only voter of its shard, under descriptor d, at a term of at least term. d must list this
-// replica alone, be newer in both parts of its epoch, and keep the start of the shard. It may end earlier; the data
-// behind its end is deleted, since a newer shard owns it. d was made for the descriptor with the given version. If the
-// log holds a split or a merge behind that, the range has changed, and the caller has to plan again. Recover returns
-// nil once the result is durable and the replica campaigns, or if it was done before. Errors: *RecoverError,
-// *NotFoundError, ErrStopping, the engine's, or ctx's; after ctx's it may still happen.
-func (s *Store) Recover(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
-	if d == nil {
-		return &RecoverError{Replica: id, Reason: "no descriptor is given"}
-	}
-	return s.lifecycle.recover(ctx, &renewal{shard: d.Shard, id: id, desc: d.Clone(), version: version, term: term})
+// Recovery describes how a replica becomes the only voter of its shard.
+type Recovery struct {
+	Shard   base.ShardID
+	Replica base.ReplicaID
+	// SettleOnly stops after the first half, in which the replica takes its log for committed and applies all of it. The fields
+	// below are then unused.
+	SettleOnly bool
+
+	// Desc must list this replica alone, be newer in both parts of its epoch, and keep the start of the shard. It may end earlier;
+	// the data behind its end is deleted, since a newer shard owns it.
+	Desc *base.Descriptor
+	// Version is that of the descriptor for which Desc was made. If the log holds a split or a merge behind that, the range has
+	// changed, and the caller has to plan again.
+	Version uint64
+	Term    uint64 // the least term in which the replica goes on
+	// Lossless is for one of two voters whose other one is faulted; the caller has asked that one's store. The recovery then fails
+	// if the shard has other voters or may get them, and while this replica has granted a leader a lease, since that leader may
+	// answer reads by it.
+	Lossless bool
 }
 
-// Settle takes the log of a replica for committed and returns once all of it is applied. It is the first half of
-// Recover and has its errors.
-func (s *Store) Settle(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	return s.lifecycle.recover(ctx, &renewal{shard: shard, id: id})
+// Recover carries out a recovery. It returns nil once the result is durable and the replica campaigns, or if it was done before.
+// Errors: *RecoverError, *NotFoundError, ErrStopping, the engine's, or ctx's; after ctx's it may still happen.
+func (s *Store) Recover(ctx context.Context, rec Recovery) error {
+	switch {
+	case rec.SettleOnly:
+		return s.lifecycle.recover(ctx, &renewal{shard: rec.Shard, id: rec.Replica})
+	case rec.Desc == nil:
+		return &RecoverError{Replica: rec.Replica, Reason: "no descriptor is given"}
+	}
+	return s.lifecycle.recover(ctx, &renewal{
+		shard: rec.Desc.Shard, id: rec.Replica, desc: rec.Desc.Clone(), version: rec.Version, term: rec.Term, alone: rec.Lossless,
+	})
 }
 
 func (l *lifecycle) recover(ctx context.Context, want *renewal) error {
@@ -96,7 +112,7 @@ func (l *lifecycle) recover(ctx context.Context, want *renewal) error {
 	}
 }
 
-// renewal is a Recover, GoAlone or Settle call in progress.
+// renewal is a call of Recover in progress.
 type renewal struct {
 	op      *boundary
 	r       *replica
@@ -106,7 +122,7 @@ type renewal struct {
 	version uint64           // of the descriptor for which desc was made
 	term    uint64
 	again   bool // the log was settled, or has not been applied: another step is needed
-	alone   bool // only if nothing can be lost by it; see GoAlone
+	alone   bool // only if nothing can be lost by it; see Recovery.Lossless
 }
 
 // recoverStep takes one step. done is called once, unless recoverStep returns an error or another step of the shard to
@@ -318,15 +334,6 @@ func (l *lifecycle) reopen(in *renewal, campaign bool) {
 	l.endBoundary(in.op, nil)
 }
 
-// GiveUp removes a replica for good, whatever state it is in, without the proof that RemoveReplica needs. A recovery
-// has decided to drop its shard, since newer shards own the range. No replica of the shard will be created here again.
-// Errors are those of RemoveReplica.
-func (s *Store) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return s.lifecycle.removeMarked(shard, id, mergedAway, "discarded in a recovery: newer shards own its range", done)
-	})
-}
-
 // Inventory describes a store's replica of a shard, for planning a recovery.
 type Inventory struct {
 	Summary
@@ -417,13 +424,6 @@ func inventory(r *replica, inv Inventory) Inventory {
 // elected and no member changed without both. So if one replica has stopped for good, the other can become the only
 // voter and nothing is lost. With three voters that is not so: the other two may have acknowledged writes that this one
 // never had.
-
-// GoAlone is Recover for one of two voters whose other one is faulted; the caller has asked that one's store. d lists
-// this replica alone. It fails with *RecoverError if the shard has other voters or may get them, and while this replica
-// has granted a leader a lease, since that leader may answer reads by it.
-func (s *Store) GoAlone(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
-	return s.lifecycle.recover(ctx, &renewal{shard: d.Shard, id: id, desc: d.Clone(), version: version, term: term, alone: true})
-}
 
 // mayGoAlone returns why the replica must not go on alone, or an empty string. The replica is parked.
 func mayGoAlone(r *replica) string {

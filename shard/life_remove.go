@@ -29,30 +29,37 @@ func (e *ProofError) Error() string {
 		base.ReplicaName(e.Shard, e.Replica), e.Reason)
 }
 
-// RemoveReplica removes a replica that has missed its own removal, whatever state it is in. proof is an applied
-// descriptor of the shard, from its leader, which does not list the replica and whose NextReplicaID is higher. Ids are
-// never given out twice, so the replica was removed (I5). It returns nil once the removal is durable, or if the replica
-// is already gone. Errors: *ProofError, *NotFoundError (the store never had it), ErrStopping, the engine's, or ctx's;
-// after ctx's it may still happen.
-func (s *Store) RemoveReplica(ctx context.Context, shard base.ShardID, id base.ReplicaID, proof *base.Descriptor) error {
-	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return s.lifecycle.removeReplica(shard, id, proof, done)
-	})
+// Proof says why a replica that has missed its own removal may go (I5). One of its fields is set.
+type Proof struct {
+	// Desc is an applied descriptor of the shard, from its leader, which does not list the replica and whose NextReplicaID is higher.
+	// Ids are never given out twice, so the replica was removed.
+	Desc *base.Descriptor
+	// Merged says that the mark on another store shows a merge of the shard into its left neighbour. That neighbour's replica on this
+	// store may still apply the merge from its own log, and needs this replica for it. Then the proof is refused.
+	Merged bool
+	// Discarded says that a recovery has dropped the shard, since newer shards own its range. No replica of the shard will be created
+	// here again.
+	Discarded bool
 }
 
-// RemoveMerged removes a replica of a shard that was merged into its left neighbour while this store missed the merge.
-// The proof is the mark on another store that had a replica of the shard (I5). The left neighbour's replica on this
-// store may still apply the merge from its own log, and needs this replica for it. Then the removal is refused with a
-// *ProofError. Other errors are those of RemoveReplica.
-func (s *Store) RemoveMerged(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	if r := s.replicas.lookup(shard); r != nil && r.id == id {
+// RemoveReplica removes a replica, whatever state it is in. It returns nil once the removal is durable, or if the replica
+// is already gone. Errors: *ProofError, *NotFoundError (the store never had it), ErrStopping, the engine's, or ctx's;
+// after ctx's it may still happen.
+func (s *Store) RemoveReplica(ctx context.Context, shard base.ShardID, id base.ReplicaID, proof Proof) error {
+	if r := s.replicas.lookup(shard); proof.Merged && r != nil && r.id == id {
 		if f := r.frozen.Load(); f != nil && s.lifecycle.awaitsMerge(f) {
 			return &ProofError{Shard: shard, Replica: id, Reason: fmt.Sprintf(
 				"the replica of %s on this store has not applied merge %d yet, and needs this replica for it", f.Into, f.ID)}
 		}
 	}
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return s.lifecycle.removeMarked(shard, id, mergedAway, "another store reports that the shard was merged away", done)
+		switch {
+		case proof.Discarded:
+			return s.lifecycle.removeMarked(shard, id, mergedAway, "discarded in a recovery: newer shards own its range", done)
+		case proof.Merged:
+			return s.lifecycle.removeMarked(shard, id, mergedAway, "another store reports that the shard was merged away", done)
+		}
+		return s.lifecycle.removeReplica(shard, id, proof.Desc, done)
 	})
 }
 

@@ -227,7 +227,7 @@ func TestAFollowerThatRestartsInMidInstallIsSentAnother(t *testing.T) {
 			done := make(chan error, 1)
 			n.store.installs.installSnapshot(m, st, func(err error) { done <- err })
 			for after && len(done) == 0 {
-				n.store.Poll()
+				n.store.poll()
 			}
 			c.crash(n, 0)
 		}
@@ -460,7 +460,7 @@ func TestSnapshotsThatDoNotFitAreDeclined(t *testing.T) {
 			c.step(n, hb)
 		}},
 		{"no space", "space", waitSpace, func(_ *cluster, n *testNode, _ *engine.SnapshotMeta) {
-			n.store.SetSpace(engine.SpaceLow)
+			n.store.SetSpace(engine.SpaceLow, 0)
 		}},
 		{"an overlap", "overlap", waitRemoval, func(c *cluster, n *testNode, m *engine.SnapshotMeta) {
 			if err := n.store.Create(desc(8, "m", "", 2), nil, false); err != nil {
@@ -689,7 +689,7 @@ func TestASnapshotArrivesWhileWritesFlow(t *testing.T) {
 		}
 		n.hold = i%2 == 0 // apply lags
 		for range i % 4 {
-			n.store.Poll()
+			n.store.poll()
 			c.net.Step()
 		}
 		n.hold = false

@@ -187,7 +187,7 @@ func TestAStalledDiskLosesItsLeaderships(t *testing.T) {
 func (c *cluster) tickDraining(stalled *testNode) {
 	c.clock.now.Add(int64(c.nodes[1].store.cfg.Tick))
 	c.beat()
-	c.each(func(n *testNode) { n.store.TickAll() })
+	c.each(func(n *testNode) { n.store.tick(true) })
 	for busy := true; busy; {
 		c.drain()
 		busy = false

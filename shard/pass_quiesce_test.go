@@ -343,7 +343,7 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 	g := liveness.Group{Shard: 7, Term: c.termOf(lead, 7), Follower: id}
 	c.mustChange(7, ReplicaChange{Op: Demote, Store: gone.id})
 	c.until("the joint configuration is left", func() bool { return !isJoint(c.desc(7)) })
-	if !lead.store.Leads(g) {
+	if !lead.store.leads(g) {
 		t.Fatal("it does not lead its learner")
 	}
 	listed := lead.store.replicas.lookup(7).desc.Load()
@@ -355,18 +355,18 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 		t.Fatal("it has heard of its removal")
 	}
 	r := lead.store.replicas.lookup(7)
-	if d := r.leaseDesc.Load(); lead.store.Leads(g) || d != r.desc.Load() {
+	if d := r.leaseDesc.Load(); lead.store.leads(g) || d != r.desc.Load() {
 		t.Fatalf("it leads what it has removed; it goes by %s", d)
 	}
 	// Its worker, and so its lease, may not know yet what is applied.
 	r.leaseDesc.Store(listed)
-	if !lead.store.Leads(g) {
+	if !lead.store.leads(g) {
 		t.Fatal("it does not lead a replica that it may count")
 	}
 	r.leaseDesc.Store(r.desc.Load())
 	next := g
 	next.Follower = r.desc.Load().NextReplicaID // added, and not known here yet
-	if !lead.store.Leads(next) {
+	if !lead.store.leads(next) {
 		t.Fatal("it does not lead a replica that is newer than its descriptor")
 	}
 	gone.deaf = false
@@ -497,7 +497,7 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 			if store == 0 {
 				lead.store.peerStores.wakeQuiesced()
 			} else {
-				lead.store.OnSupport(store, 0, false)
+				lead.store.onSupport(store, 0, false)
 			}
 		}
 		lead.passes()
@@ -631,7 +631,7 @@ func TestAnEventMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 			s.commit--
 		}
 	}
-	lead.store.OnSupport(3, 0, false)
+	lead.store.onSupport(3, 0, false)
 	lead.passes()
 	if *beats == 0 {
 		t.Fatal("no beat")

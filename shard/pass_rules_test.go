@@ -43,7 +43,7 @@ func TestNoCommitLeavesBeforeTheSyncThatMakesItTrue(t *testing.T) {
 	req := c.write(n, op(wire.OpPut, 7, "b", "2"), a, 0)
 	for range 5 { // ticks too: heartbeats carry commit indexes as well
 		c.clock.now.Add(int64(100 * time.Millisecond))
-		n.store.TickAll()
+		n.store.tick(true)
 		c.drain()
 	}
 	for _, m := range sent {
@@ -104,7 +104,7 @@ func TestAppendsLeaveBeforeTheSyncAndVotesDoNot(t *testing.T) {
 	c.stop(lead)
 	for range 60 {
 		c.clock.now.Add(int64(100 * time.Millisecond))
-		c.each(func(n *testNode) { n.store.TickAll() })
+		c.each(func(n *testNode) { n.store.tick(true) })
 		c.drain()
 	}
 	if len(votes) > 0 {

@@ -40,15 +40,6 @@ func TablesOf(shard base.ShardID, c *wire.Ingest) engine.TableSet {
 	return engine.TableSet{Shard: shard, ID: c.ID, Version: c.Version}
 }
 
-// Stamp returns the highest version that the replica here has applied. Errors: *NotFoundError, *FaultedError.
-func (s *Store) Stamp(shard base.ShardID) (uint64, error) {
-	r, err := s.replicas.find(shard)
-	if err != nil {
-		return 0, err
-	}
-	return r.appliedState().Stamp, nil
-}
-
 // Ingest adds staged rows to a shard that this store leads, and returns once that is applied here. A command without rows
 // makes sure that the shard's stamp has reached its version, after which no set up to that version can be ingested. Errors
 // are those of Split.

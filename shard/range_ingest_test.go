@@ -175,6 +175,6 @@ func TestAReplicaThatLosesItsTablesStopsAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.each(func(n *testNode) { n.filter(nil) })
-	c.until("n3 stops", func() bool { return c.nodes[3].store.Faulted() == 1 })
+	c.until("n3 stops", func() bool { return c.nodes[3].store.Census().Faulted == 1 })
 	c.mustGet(lockedShard, "m1", "restored")
 }

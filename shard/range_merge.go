@@ -46,7 +46,7 @@ const (
 )
 
 // CommitMerge merges the right neighbour of a shard that this store leads into it, by the shard's log. Every replica of
-// the neighbour has confirmed that it is frozen (MergeState on each of its stores). CommitMerge returns the new
+// the neighbour has confirmed that it is frozen (AppliedState on each of its stores). CommitMerge returns the new
 // descriptor once the merge is applied here. Errors are those of Freeze. After ErrAmbiguousBoundary, and after a
 // refusal because of the epoch, MergeDecision tells what became of the merge.
 func (s *Store) CommitMerge(ctx context.Context, left base.ShardID, c *wire.CommitMerge) (*base.Descriptor, error) {
@@ -76,7 +76,7 @@ func (m *merges) checkCommitMerge(l *replica, c *wire.CommitMerge) error {
 	if err != nil {
 		return l.reject(commitMergeName, true, "%s", err)
 	}
-	have := mergeState(r)
+	have := appliedStateOf(r)
 	if !have.Confirms(c.ID, c.Frozen) {
 		return l.reject(commitMergeName, false, "%s is not frozen at index %d for merge %d on this store: %+v",
 			r, c.Frozen, c.ID, have.Freeze)
@@ -181,7 +181,8 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 // which is MergeCommitted if that was quicker. Errors are those of Freeze. A *BoundaryError means that the log could
 // not decide and that MergeDecision knows no final outcome either.
 func (s *Store) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortMerge) (MergeOutcome, error) {
-	if out, err := s.MergeDecision(left, a.ID, a.Epoch); err != nil || out.Final() {
+	q := MergeQuestion{ID: a.ID, Left: left, Epoch: a.Epoch}
+	if out, err := s.MergeDecision(q); err != nil || out.Final() {
 		return out, err
 	}
 	_, _, err := s.onLeader(ctx, left, abortMergeName, func(r *replica, done boundaryDone) {
@@ -190,7 +191,7 @@ func (s *Store) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortM
 	if err == nil {
 		return apply.MergeAborted, nil
 	}
-	if out, lost := s.MergeDecision(left, a.ID, a.Epoch); lost == nil && out.Final() {
+	if out, lost := s.MergeDecision(q); lost == nil && out.Final() {
 		return out, nil
 	}
 	return apply.MergeUnknown, err
@@ -220,18 +221,11 @@ type MergeOutcome = apply.MergeOutcome
 
 // MergeDecision returns what a local replica of L, the left-hand shard, knows of a merge for which R was frozen at L's
 // epoch. Only Pending and Unknown depend on how far the replica has applied; a leader knows most. If L itself was
-// merged away, the shard that took it in is asked. It returns a *NotFoundError if neither is here.
-func (s *Store) MergeDecision(left base.ShardID, id uint64, epoch base.Epoch) (MergeOutcome, error) {
-	return s.merges.MergeDecisionOf(MergeQuestion{ID: id, Left: left, Epoch: epoch})
-}
+// merged away, the shard that took it in is asked. It returns a *NotFoundError if neither is here. If the question also says
+// where R begins, the replica of R's left neighbour can answer for merges that no replica remembers.
+func (s *Store) MergeDecision(q MergeQuestion) (MergeOutcome, error) { return s.merges.decision(q) }
 
-// MergeDecisionOf is MergeDecision for a question that also says where R begins. With that the replica of R's left
-// neighbour can answer for merges that no replica remembers.
-func (s *Store) MergeDecisionOf(q MergeQuestion) (MergeOutcome, error) {
-	return s.merges.MergeDecisionOf(q)
-}
-
-func (m *merges) MergeDecisionOf(q MergeQuestion) (MergeOutcome, error) {
+func (m *merges) decision(q MergeQuestion) (MergeOutcome, error) {
 	f := &engine.Freeze{ID: q.ID, Into: q.Left, IntoEpoch: q.Epoch}
 	l := m.store.replicas.serving(q.Left)
 	if l != nil {
@@ -399,40 +393,14 @@ func (m *merges) frozenAnswer() wire.Answer {
 	return apply.Frozen()
 }
 
-// MergeState describes a local replica's view of the merge for which its shard may be frozen.
-type MergeState struct {
-	Replica base.ReplicaID
-	Applied uint64
-	Desc    *base.Descriptor
-	Freeze  *engine.Freeze // nil: it is not frozen. On disk, synced
-}
-
-// Confirms reports whether the replica is frozen for a merge by the entry at index.
-func (m *MergeState) Confirms(id, index uint64) bool {
-	return m.Freeze != nil && m.Freeze.ID == id && m.Freeze.Index == index
-}
-
-// MergeState returns the state of a local replica. Errors: *NotFoundError, *FaultedError.
-func (s *Store) MergeState(shard base.ShardID) (MergeState, error) {
-	r, err := s.replicas.find(shard)
-	if err != nil {
-		return MergeState{}, err
-	}
-	return mergeState(r), nil
-}
-
-func mergeState(r *replica) MergeState {
-	return MergeState{Replica: r.id, Applied: r.applied.Load(), Desc: r.desc.Load(), Freeze: r.frozen.Load()}
-}
-
 // AwaitFreeze waits until the local replica confirms a freeze at an index, has applied that index without being frozen,
-// or wait is over. It returns the replica's state. Errors are those of MergeState, or ctx's.
-func (s *Store) AwaitFreeze(ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration) (MergeState, error) {
+// or wait is over. It returns the replica's state. Errors are those of AppliedState, or ctx's.
+func (s *Store) AwaitFreeze(ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration) (AppliedState, error) {
 	limit := time.NewTimer(wait)
 	defer limit.Stop()
 	for {
 		ended := s.merges.waiters.next(shard)
-		st, err := s.MergeState(shard)
+		st, err := s.AppliedState(shard)
 		if err != nil || st.Confirms(id, index) || st.Applied >= index {
 			return st, err
 		}
@@ -492,21 +460,9 @@ func (m *merges) frozenShard(r *replica, f *engine.Freeze) FrozenShard {
 	}
 }
 
-// Frozen returns the frozen shards that have a replica here, by shard.
-func (s *Store) Frozen() (out []FrozenShard) {
-	s.replicas.RLock()
-	defer s.replicas.RUnlock()
-	for _, r := range s.replicas.byShard {
-		if f := r.frozen.Load(); f != nil {
-			out = append(out, s.merges.frozenShard(r, f))
-		}
-	}
-	return out
-}
-
 // longestFreeze returns the longest time for which a shard that this store leads has been frozen.
 func (m *merges) longestFreeze() (out time.Duration) {
-	for _, f := range m.store.Frozen() {
+	for _, f := range m.store.Census().Frozen {
 		if f.Leads {
 			out = max(out, f.For)
 		}
@@ -515,7 +471,7 @@ func (m *merges) longestFreeze() (out time.Duration) {
 }
 
 // Thaw ends the freeze of a shard that this store leads. The caller knows that the merge was aborted, since
-// MergeDecisionOf has said so for any replica. A shard that is not frozen for this merge is left as it is. Errors are
+// MergeDecision has said so for any replica. A shard that is not frozen for this merge is left as it is. Errors are
 // those of Freeze.
 func (s *Store) Thaw(ctx context.Context, shard base.ShardID, merge uint64) error {
 	_, _, err := s.onLeader(ctx, shard, thawCommandName, func(r *replica, done boundaryDone) {
@@ -528,7 +484,7 @@ func (s *Store) Thaw(ctx context.Context, shard base.ShardID, merge uint64) erro
 	})
 	var refused *BoundaryError
 	if errors.As(err, &refused) {
-		if st, serr := s.MergeState(shard); serr == nil && (st.Freeze == nil || st.Freeze.ID != merge) {
+		if st, serr := s.AppliedState(shard); serr == nil && (st.Freeze == nil || st.Freeze.ID != merge) {
 			return nil // its leader has thawed it already
 		}
 	}
@@ -598,7 +554,7 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 		return
 	}
 	q := mergeQuestion(r, f)
-	if out, _ := m.MergeDecisionOf(q); out.Final() {
+	if out, _ := m.decision(q); out.Final() {
 		m.onMergeOutcome(r, f, out)
 		return
 	}

@@ -29,7 +29,7 @@ func (a testAsker) AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome)
 		done(apply.MergeUnknown)
 		return
 	}
-	if out, err := lead.store.MergeDecision(q.Left, q.ID, q.Epoch); err != nil || out.Final() || !abort {
+	if out, err := lead.store.MergeDecision(MergeQuestion{ID: q.ID, Left: q.Left, Epoch: q.Epoch}); err != nil || out.Final() || !abort {
 		done(out)
 		return
 	}
@@ -85,7 +85,7 @@ func TestAShardWhoseMergeNobodyCommitsThawsWhoeverLeads(t *testing.T) {
 			case "nobody can be asked for a while":
 				cut.Store(true)
 				c.ticks(300)
-				if st, _ := c.leader(8).store.MergeState(8); st.Freeze == nil {
+				if st, _ := c.leader(8).store.AppliedState(8); st.Freeze == nil {
 					t.Fatal("thawed on a guess")
 				}
 				cut.Store(false)
@@ -95,7 +95,7 @@ func TestAShardWhoseMergeNobodyCommitsThawsWhoeverLeads(t *testing.T) {
 				if n == nil {
 					return false
 				}
-				st, err := n.store.MergeState(8)
+				st, err := n.store.AppliedState(8)
 				return err == nil && st.Freeze == nil
 			}
 			for range 5 {
@@ -201,7 +201,7 @@ func TestOfCommitAndAbortOneComesTrue(t *testing.T) {
 			start(old, i%2 == 0)
 			if i >= 4 { // its entries may or may not have left
 				for range i % 3 {
-					old.store.Poll()
+					old.store.poll()
 				}
 				c.net.Isolate(old.id)
 				c.until("another leader", func() bool { n := c.leader(7); return n != nil && n != old })
@@ -216,12 +216,12 @@ func TestOfCommitAndAbortOneComesTrue(t *testing.T) {
 			c.until("decided everywhere", func() bool {
 				outs := map[MergeOutcome]int{}
 				c.each(func(n *testNode) {
-					out, _ := n.store.MergeDecision(7, 1, cmd.Epoch)
+					out, _ := n.store.MergeDecision(MergeQuestion{ID: 1, Left: 7, Epoch: cmd.Epoch})
 					outs[out]++
 				})
 				return outs[apply.MergeCommitted] == 3 || outs[apply.MergeAborted] == 3
 			})
-			out, _ := c.nodes[1].store.MergeDecision(7, 1, cmd.Epoch)
+			out, _ := c.nodes[1].store.MergeDecision(MergeQuestion{ID: 1, Left: 7, Epoch: cmd.Epoch})
 			ok := 0
 			for _, ch := range open {
 				res := <-ch
@@ -286,7 +286,7 @@ func TestAnOldFreezeIsNotTakenForTheNewOne(t *testing.T) {
 	}
 	lead := c.leader(8)
 	c.until("thawed where it is led", func() bool {
-		st, _ := lead.store.MergeState(8)
+		st, _ := lead.store.AppliedState(8)
 		return st.Freeze == nil
 	})
 	f := freezeOf(lead, 2, 8, 7)
@@ -294,13 +294,13 @@ func TestAnOldFreezeIsNotTakenForTheNewOne(t *testing.T) {
 	if second.err != nil {
 		t.Fatal(second.err)
 	}
-	st, err := slow.store.MergeState(8)
+	st, err := slow.store.AppliedState(8)
 	if err != nil || st.Freeze == nil || st.Freeze.ID != 1 || st.Confirms(2, second.index) {
 		t.Fatalf("%+v, %v", st, err)
 	}
 	slow.hold = false
 	c.until("confirmed", func() bool { return c.confirmed(8, 2, second.index) })
-	if st, _ := slow.store.MergeState(8); st.Confirms(1, first.Frozen) {
+	if st, _ := slow.store.AppliedState(8); st.Confirms(1, first.Frozen) {
 		t.Fatal("it still confirms the first")
 	}
 	cmd := &wire.CommitMerge{ID: 2, Epoch: f.IntoEpoch, Frozen: second.index, Right: second.d}
@@ -583,7 +583,7 @@ func TestACrashAroundAMergeLeavesAllOfAStepOrNothing(t *testing.T) {
 				c.until("led again", func() bool { return c.leader(7) != nil })
 				if step.name == "freeze" {
 					c.until("frozen, after all", func() bool { return c.leader(8) != nil })
-					if st, err := c.leader(8).store.MergeState(8); err != nil || st.Freeze == nil {
+					if st, err := c.leader(8).store.AppliedState(8); err != nil || st.Freeze == nil {
 						t.Fatalf("%+v, %v", st, err)
 					}
 					return
@@ -650,7 +650,7 @@ func TestAMergeInTheLogIsAppliedAfterARestart(t *testing.T) {
 					c.until("frozen everywhere", func() bool {
 						all := true
 						c.each(func(n *testNode) {
-							st, err := n.store.MergeState(8)
+							st, err := n.store.AppliedState(8)
 							all = all && err == nil && st.Freeze != nil
 						})
 						return all

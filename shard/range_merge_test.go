@@ -103,7 +103,7 @@ func (c *cluster) mustFreeze(id uint64, right, left base.ShardID) *wire.CommitMe
 func (c *cluster) confirmed(shard base.ShardID, id, index uint64) bool {
 	all := true
 	c.each(func(n *testNode) {
-		if st, err := n.store.MergeState(shard); err != nil || !st.Confirms(id, index) {
+		if st, err := n.store.AppliedState(shard); err != nil || !st.Confirms(id, index) {
 			all = false
 		}
 	})
@@ -148,7 +148,7 @@ func (c *cluster) untilThawed(shard base.ShardID) {
 	c.until("thawed", func() bool {
 		all := true
 		c.each(func(n *testNode) {
-			if st, err := n.store.MergeState(shard); err != nil || st.Freeze != nil {
+			if st, err := n.store.AppliedState(shard); err != nil || st.Freeze != nil {
 				all = false
 			}
 		})
@@ -196,7 +196,7 @@ func TestAMergeTakesInRangeDataStampsAndStatistics(t *testing.T) {
 		if st.Stats.PutOps != 8 {
 			t.Errorf("%s: statistics %+v", n.id, st.Stats)
 		}
-		out, err := n.store.MergeDecision(7, 77, base.Epoch{ConfVer: 1, Version: 1})
+		out, err := n.store.MergeDecision(MergeQuestion{ID: 77, Left: 7, Epoch: base.Epoch{ConfVer: 1, Version: 1}})
 		if out != apply.MergeCommitted || err != nil || merged[n.id] != 1 {
 			t.Errorf("%s: %s, %v, told %d times", n.id, out, err, merged[n.id])
 		}
@@ -254,7 +254,7 @@ func TestAFrozenShardRefusesReadsWritesAndChangesUntilItIsThawed(t *testing.T) {
 	// L's replica beside R's leader wakes that one: no tick is needed.
 	c.settle()
 	c.each(func(n *testNode) {
-		if st, _ := n.store.MergeState(8); st.Freeze != nil {
+		if st, _ := n.store.AppliedState(8); st.Freeze != nil {
 			t.Errorf("%s is still frozen: %+v", n.id, st.Freeze)
 		}
 	})
@@ -327,7 +327,7 @@ func TestAStoreBehindAMergeAndASplitOfWhatItMadeCatchesUp(t *testing.T) {
 				// As the node does about orphans, whose shard other stores know to be merged away.
 				for _, o := range slow.store.Orphans() {
 					if o.Shard == 8 {
-						removals.Go(func() { _ = slow.store.RemoveMerged(ctx, 8, o.Replica) })
+						removals.Go(func() { _ = slow.store.RemoveReplica(ctx, 8, o.Replica, Proof{Merged: true}) })
 					}
 				}
 			}
@@ -399,7 +399,7 @@ func TestAStoreBehindTheMergeGetsTheWiderShardBySnapshot(t *testing.T) {
 		last, _ := slow.store.Status(7)
 		return st.FirstIndex > last.LastIndex+1
 	})
-	if st, err := slow.store.MergeState(8); err != nil || st.Freeze == nil {
+	if st, err := slow.store.AppliedState(8); err != nil || st.Freeze == nil {
 		t.Fatalf("%+v, %v", st, err)
 	}
 	c.net.HealAll()
@@ -408,7 +408,7 @@ func TestAStoreBehindTheMergeGetsTheWiderShardBySnapshot(t *testing.T) {
 	c.everywhere(7, "x", "2")
 	c.noFaults()
 	// What the neighbours knew of the merge has come along.
-	if out, err := slow.store.MergeDecision(7, 1, cmd.Epoch); out != apply.MergeCommitted || err != nil {
+	if out, err := slow.store.MergeDecision(MergeQuestion{ID: 1, Left: 7, Epoch: cmd.Epoch}); out != apply.MergeCommitted || err != nil {
 		t.Fatal(out, err)
 	}
 }
@@ -485,13 +485,13 @@ func TestAReplicaOfAMergedShardStaysWhileTheMergeMayNeedIt(t *testing.T) {
 		return false
 	})
 	var proof *ProofError
-	if err := slow.store.RemoveMerged(context.Background(), 8, r.id); !errors.As(err, &proof) {
+	if err := slow.store.RemoveReplica(context.Background(), 8, r.id, Proof{Merged: true}); !errors.As(err, &proof) {
 		t.Fatalf("removed what the merge needs: %v", err)
 	}
 	// Its replica of the left one stops: nothing here comes to the merge any more.
 	slow.store.faults.fault(slow.store.replicas.lookup(7), "for the test", nil)
 	gone := async(func() boundaryResult {
-		return boundaryResult{err: slow.store.RemoveMerged(context.Background(), 8, r.id)}
+		return boundaryResult{err: slow.store.RemoveReplica(context.Background(), 8, r.id, Proof{Merged: true})}
 	})
 	if res := c.mergeOutcome("removal", gone); res.err != nil {
 		t.Fatal(res.err)
@@ -572,8 +572,8 @@ func TestAFrozenShardThawsHoweverMuchWasMergedBeforeAndBehindIt(t *testing.T) {
 	}
 	churn()
 	cmd := c.mustFreeze(50, 9, 8) // nobody goes on with this
-	if l := c.leader(9); l.store.Frozen()[0].Question.Right != 9 {
-		t.Fatalf("%+v", l.store.Frozen())
+	if l := c.leader(9); l.store.Census().Frozen[0].Question.Right != 9 {
+		t.Fatalf("%+v", l.store.Census().Frozen)
 	}
 	c.mustMerge(51, 8, 7)
 	st := c.leader(7).store.replicas.lookup(7).appliedState()
@@ -594,16 +594,16 @@ func TestFrozenTellsForHowLong(t *testing.T) {
 	cut.Store(true)
 	c.put(8, "x", "1")
 	c.mustFreeze(1, 8, 7)
-	before := c.leader(8).store.Frozen()[0]
+	before := c.leader(8).store.Census().Frozen[0]
 	c.ticks(50)
 	lead := c.leader(8)
-	f := lead.store.Frozen()
+	f := lead.store.Census().Frozen
 	if len(f) != 1 || !f[0].Leads || f[0].For < before.For+50*lead.store.cfg.Tick || lead.store.merges.longestFreeze() != f[0].For {
 		t.Fatalf("%+v, before %+v", f, before)
 	}
 	cut.Store(false)
 	c.untilThawed(8)
-	if f := lead.store.Frozen(); len(f) != 0 || lead.store.merges.longestFreeze() != time.Duration(0) {
+	if f := lead.store.Census().Frozen; len(f) != 0 || lead.store.merges.longestFreeze() != time.Duration(0) {
 		t.Fatalf("%+v", f)
 	}
 }

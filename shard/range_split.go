@@ -380,7 +380,7 @@ func minus(a, b engine.Stats) engine.Stats {
 }
 
 // SplitKeys returns keys that divide the data of a shard that this store leads into parts of about equal size. It fills
-// in the size that is known here. Errors are those of engine.SplitKeys and of HotKeys.
+// in the size that is known here. Errors are those of engine.SplitKeys and of LoadSample.
 func (s *Store) SplitKeys(ctx context.Context, shard base.ShardID, o engine.SplitOptions) (engine.Division, error) {
 	r, err := s.leading(shard)
 	if err != nil {
@@ -394,11 +394,4 @@ func (s *Store) SplitKeys(ctx context.Context, shard base.ShardID, o engine.Spli
 		return engine.Division{}, fmt.Errorf("split keys of %s: %w", shard, err)
 	}
 	return out, nil
-}
-
-// SampleKeys returns up to n keys that divide the data of a shard that this store leads into n+1 parts of about equal
-// size. They are used to pre-split another range. Errors are those of SplitKeys.
-func (s *Store) SampleKeys(ctx context.Context, shard base.ShardID, n int) ([][]byte, error) {
-	d, err := s.SplitKeys(ctx, shard, engine.SplitOptions{Parts: n + 1, MaxKeys: n})
-	return d.Keys, err
 }

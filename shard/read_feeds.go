@@ -94,11 +94,18 @@ func eventOf(c apply.Change) feed.Event {
 	return e
 }
 
-// HistorySize returns the number of watched ranges, and the bytes of their histories.
-func (s *Store) HistorySize() (ranges int, bytes int64) { return s.feeds.histories.Size() }
+// FeedUsage says what a store keeps in memory for watches.
+type FeedUsage struct {
+	Ranges       int   // that are watched
+	HistoryBytes int64 // of the histories of those ranges
+	RecentBytes  int64 // of the changes that are kept for all keys
+}
 
-// RecentBytes returns the memory of the changes that are kept for all keys.
-func (s *Store) RecentBytes() int64 { return s.feeds.recent.Bytes() }
+// FeedUsage returns the current figures.
+func (s *Store) FeedUsage() FeedUsage {
+	ranges, bytes := s.feeds.histories.Size()
+	return FeedUsage{Ranges: ranges, HistoryBytes: bytes, RecentBytes: s.feeds.recent.Bytes()}
+}
 
 // OpenHistory has the store keep the changes of a span, also of replicas that come later. The caller closes the history.
 func (s *Store) OpenHistory(span wire.Span) *changelog.History {

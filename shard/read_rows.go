@@ -21,7 +21,7 @@ import (
 const maxScanBytes = 4 << 20
 
 // Read appends the whole encoded answer of a Get or Scan to buf. It reads what is applied here. For a linearizable
-// read, ReadIndex must have completed with OK before. After an answer with wire.FlagLocked, AwaitLocks or AwaitExpiry says when to
+// read, ReadIndex must have completed with OK before. After an answer with wire.FlagLocked, AwaitLocks says when to
 // read again.
 func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, false) }
 

@@ -22,7 +22,7 @@ func (c *cluster) readAt(n *testNode, shard base.ShardID, key string, mode wire.
 		}
 		get.NoteWait(&a)
 		logged := make(answerQueue, 1)
-		n.store.AwaitExpiry(&get, &a, ReadRequest{Waiter: logged})
+		n.store.AwaitLocks(&get, &a, ReadRequest{Waiter: logged})
 		a = receive(c.until, "an entry for a read", logged)
 		if a.Code != wire.OK {
 			return a

@@ -130,18 +130,11 @@ func (l *load) fold(now time.Duration) Load {
 	return k.now
 }
 
-// LeaderLoad returns the sum of the last known rates of the shards that this store leads. It visits every replica.
-func (s *Store) LeaderLoad() (sum Load) {
-	s.replicas.RLock()
-	defer s.replicas.RUnlock()
-	for _, r := range s.replicas.byShard {
-		if r.lead.Load().leads {
-			r.load.rates.Lock()
-			sum = sum.Plus(r.load.rates.known.load())
-			r.load.rates.Unlock()
-		}
-	}
-	return sum
+// last returns the rates as of the last fold.
+func (l *load) last() Load {
+	l.rates.Lock()
+	defer l.rates.Unlock()
+	return l.rates.known.load()
 }
 
 // unfolded reports whether requests have been counted that the rates do not show yet.
@@ -327,6 +320,15 @@ func (s *Store) SetSplitLimits(l SplitLimits) {
 	s.split.Store(&l)
 }
 
+// LoadSample is what a leader has learned from the requests that it sampled in the last whole window of ten seconds. It is zero for
+// a shard that has had less than about a hundred requests per second, or has not had more for long enough.
+type LoadSample struct {
+	Split LoadSplit
+	// HotKeys are the busiest keys, busiest first, among the Sampled requests. Only requests on single keys count.
+	HotKeys []HotKey
+	Sampled uint64
+}
+
 // LoadSplit says where a busy shard could be split to divide its load.
 type LoadSplit struct {
 	// Key is where to split, a routing key strictly inside the shard; nil if no key divides the load.
@@ -340,23 +342,6 @@ type LoadSplit struct {
 	Samples int
 }
 
-// LoadSplit returns the best way to divide the load of a shard that this store leads, by the requests of the last whole
-// window of ten seconds. The key is never inside a group of keys. The zero value means that the shard has not been busy
-// enough, or not for long enough, for its requests to be sampled. It fails as HotKeys does.
-func (s *Store) LoadSplit(shard base.ShardID, groups ...engine.KeyGroup) (LoadSplit, error) {
-	r, err := s.leading(shard)
-	if err != nil {
-		return LoadSplit{}, err
-	}
-	now := s.clock.Boot()
-	s.foldLoad(r, now)
-	sm := r.load.sampler.Load()
-	if sm == nil {
-		return LoadSplit{}, nil
-	}
-	return LoadSplit(sm.Divide(r.desc.Load(), groups, now)), nil
-}
-
 // HotKey is one of the busiest keys of a shard.
 type HotKey struct {
 	Key []byte // routing key
@@ -364,26 +349,25 @@ type HotKey struct {
 	Share, Error float64
 }
 
-// HotKeys returns up to n of the busiest keys of a shard in the last whole window of ten seconds, busiest first, and
-// the number of requests that were sampled in it. Only requests on single keys count. It returns nothing for shards
-// with less than about a hundred requests per second. It fails with NotFoundError or, if this store does not lead the
-// shard, with NotLeaderError.
-func (s *Store) HotKeys(shard base.ShardID, n int) (keys []HotKey, sampled uint64, err error) {
+// LoadSample returns the sample of a shard that this store leads, with up to hotKeys of its busiest keys. The split key is never
+// inside a group of keys. Errors: *NotFoundError, *FaultedError, *NotLeaderError.
+func (s *Store) LoadSample(shard base.ShardID, hotKeys int, groups ...engine.KeyGroup) (LoadSample, error) {
 	r, err := s.leading(shard)
 	if err != nil {
-		return nil, 0, err
+		return LoadSample{}, err
 	}
 	now := s.clock.Boot()
 	s.foldLoad(r, now)
 	sm := r.load.sampler.Load()
 	if sm == nil {
-		return nil, 0, nil
+		return LoadSample{}, nil
 	}
-	top, sampled := sm.HotKeys(n, now)
+	top, sampled := sm.HotKeys(hotKeys, now)
+	out := LoadSample{Split: LoadSplit(sm.Divide(r.desc.Load(), groups, now)), Sampled: sampled}
 	for _, k := range top {
-		keys = append(keys, HotKey(k))
+		out.HotKeys = append(out.HotKeys, HotKey(k))
 	}
-	return keys, sampled, nil
+	return out, nil
 }
 
 // leading returns the replica of a shard that this store leads.

@@ -247,8 +247,8 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 	for range 5 {
 		second(50, even)
 	}
-	if _, sampled, err := n.store.HotKeys(7, 5); err != nil || sampled != 0 || n.store.replicas.lookup(7).load.sampler.Load() != nil {
-		t.Errorf("50 requests a second are sampled: %d, %v", sampled, err)
+	if got, err := n.store.LoadSample(7, 5); err != nil || got.Sampled != 0 || n.store.replicas.lookup(7).load.sampler.Load() != nil {
+		t.Errorf("50 requests a second are sampled: %d, %v", got.Sampled, err)
 	}
 	for range 40 {
 		second(600, even)
@@ -257,7 +257,7 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 	if !near(sum.Load.Reads, 600, 0.1) || sum.LoadSplitKey != nil {
 		t.Errorf("%.0f reads a second, split at %q, the limit is 1000", sum.Load.Reads, sum.LoadSplitKey)
 	}
-	if v, err := n.store.LoadSplit(7); err != nil || v.Key == nil { // who asks is told all the same
+	if v, err := n.store.LoadSample(7, 0); err != nil || v.Split.Key == nil { // who asks is told all the same
 		t.Errorf("%+v, %v", v, err)
 	}
 	for range 40 {
@@ -281,7 +281,8 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 	if sum.LoadSplitKey != nil || string(sum.HotKey) != string(base.UserKey([]byte("k123"))) || !near(sum.HotShare, 0.75, 0.15) {
 		t.Errorf("with one hot key: split at %q, hot %q with %.2f", sum.LoadSplitKey, sum.HotKey, sum.HotShare)
 	}
-	keys, sampled, err := n.store.HotKeys(7, 3)
+	sample, err := n.store.LoadSample(7, 3)
+	keys, sampled := sample.HotKeys, sample.Sampled
 	if err != nil || len(keys) != 3 || sampled < 200 || string(keys[0].Key[1:]) != "k123" || !near(keys[0].Share, 0.75, 0.15) {
 		t.Errorf("%+v of %d, %v", keys, sampled, err)
 	}
@@ -292,7 +293,7 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 	if sum.HotKey != nil || n.store.replicas.lookup(7).load.sampler.Load() != nil {
 		t.Error("five quiet minutes later it is still sampled")
 	}
-	if _, _, err := n.store.HotKeys(99, 3); err == nil {
+	if _, err := n.store.LoadSample(99, 3); err == nil {
 		t.Error("a shard that is not here has hot keys")
 	}
 }
@@ -310,7 +311,8 @@ func TestWritesCountForTheSplitAtTheLeader(t *testing.T) {
 	c.clock.pass(loadstats.Window)
 	lead := c.leader(7)
 	c.each(func(n *testNode) {
-		v, err := n.store.LoadSplit(7)
+		sample, err := n.store.LoadSample(7, 0)
+		v := sample.Split
 		if n != lead {
 			if err == nil {
 				t.Errorf("%s does not lead: %+v", n.id, v)

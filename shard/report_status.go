@@ -121,6 +121,33 @@ func (s *Store) Status(shard base.ShardID) (Status, bool) {
 	return out, true
 }
 
+// AppliedState describes how far a local replica has applied its log.
+type AppliedState struct {
+	Replica base.ReplicaID
+	Applied uint64 // the index
+	Stamp   uint64 // the highest version
+	Desc    *base.Descriptor
+	Freeze  *engine.Freeze // nil: it is not frozen for a merge. On disk, synced
+}
+
+// Confirms reports whether the replica is frozen for a merge by the entry at index.
+func (a *AppliedState) Confirms(id, index uint64) bool {
+	return a.Freeze != nil && a.Freeze.ID == id && a.Freeze.Index == index
+}
+
+// AppliedState returns the state of a healthy replica. Unlike Status, it measures nothing. Errors: *NotFoundError, *FaultedError.
+func (s *Store) AppliedState(shard base.ShardID) (AppliedState, error) {
+	r, err := s.replicas.find(shard)
+	if err != nil {
+		return AppliedState{}, err
+	}
+	return appliedStateOf(r), nil
+}
+
+func appliedStateOf(r *replica) AppliedState {
+	return AppliedState{Replica: r.id, Applied: r.applied.Load(), Stamp: r.appliedState().Stamp, Desc: r.desc.Load(), Freeze: r.frozen.Load()}
+}
+
 // Progress asks a leader's worker how far the other replicas are. The result is empty if this store does not lead the
 // shard.
 func (s *Store) Progress(ctx context.Context, shard base.ShardID) ([]Progress, error) {
@@ -182,9 +209,9 @@ func (s *Store) Summaries() []Summary {
 // maxSyncAge is how long the oldest sync may take before the store counts as unhealthy (L2).
 const maxSyncAge = time.Second
 
-// SyncHealthy reports whether the disk takes syncs; detail says for how long it has not.
-func (s *Store) SyncHealthy() (ok bool, detail string) {
-	age := s.engine.SyncAge()
+// SyncHealthy reports whether the disk of an engine takes syncs; detail says for how long it has not.
+func SyncHealthy(e *engine.Engine) (ok bool, detail string) {
+	age := e.SyncAge()
 	if age > maxSyncAge {
 		return false, fmt.Sprintf("a disk sync has been running for %s", age.Round(time.Millisecond))
 	}
@@ -313,29 +340,36 @@ func (s *Summary) isStable() bool {
 	return s.Load.Requests() < stableRequests && s.Load.Bytes() < stableBytes && s.HotKey == nil && s.LoadSplitKey == nil
 }
 
-// Summary returns the summary of a shard's replica; false if there is none. It never waits for a worker.
-func (s *Store) Summary(shard base.ShardID) (Summary, bool) {
-	r := s.replicas.lookup(shard)
-	if r == nil {
-		return Summary{}, false
-	}
-	return s.summary(r), true
+// Census counts the replicas of a store, and lists those in an unusual state.
+type Census struct {
+	Replicas   int           // that are initialised
+	Leaders    int           // among those
+	LeaderLoad Load          // the sum of the last known rates of the leaders
+	Faulted    int           // that have stopped for good
+	Frozen     []FrozenShard // for a merge
 }
 
-// Counts returns how many initialised replicas the store has and how many of them lead.
-func (s *Store) Counts() (replicas, leaders int) {
+// Census visits every replica.
+func (s *Store) Census() (c Census) {
 	s.replicas.RLock()
 	defer s.replicas.RUnlock()
 	for _, r := range s.replicas.byShard {
+		if r.faulted.Load() != nil {
+			c.Faulted++
+		}
+		if f := r.frozen.Load(); f != nil {
+			c.Frozen = append(c.Frozen, s.merges.frozenShard(r, f))
+		}
 		if r.uninitialised() {
 			continue
 		}
-		replicas++
+		c.Replicas++
 		if r.lead.Load().leads {
-			leaders++
+			c.Leaders++
+			c.LeaderLoad = c.LeaderLoad.Plus(r.load.last())
 		}
 	}
-	return replicas, leaders
+	return c
 }
 
 // Promises returns how many synced steps with votes, terms or log entries this life of the store has begun. While the

@@ -111,6 +111,9 @@ func New(cfg Config) (*Store, error) {
 		s.appliers = append(s.appliers, newApplyWorker(s))
 	}
 	s.metrics = newMetrics(s, cfg.Registerer)
+	if s.live != nil {
+		s.live.Attach(s.hooks())
+	}
 	if err := s.lifecycle.boot(); err != nil {
 		return nil, err
 	}
@@ -231,14 +234,17 @@ func (s *Store) tick(idle bool) {
 	}
 }
 
-// TickAll gives every awake replica one tick of raft's clock, with one wake-up per worker. It is for tests that own the
-// schedule.
-func (s *Store) TickAll() { s.tick(true) }
+// Stepper drives a store on the caller's goroutine, for tests and benchmarks that own the schedule. It must not be mixed with Run.
+type Stepper struct{ Store *Store }
 
-// Poll runs everything that is due on the caller's goroutine: one pass of every worker and apply worker, the queued
-// life-cycle steps, and one install. It reports whether there was anything to do. It is for tests that own the
-// schedule, and must not be mixed with Run. Syncs still finish on the engine's goroutine.
-func (s *Store) Poll() (worked bool) {
+// Tick gives every awake replica one tick of raft's clock, with one wake-up per worker.
+func (st Stepper) Tick() { st.Store.tick(true) }
+
+// Poll runs everything that is due: one pass of every worker and apply worker, the queued life-cycle steps, and one install. It
+// reports whether there was anything to do. Syncs still finish on the engine's goroutine.
+func (st Stepper) Poll() (worked bool) { return st.Store.poll() }
+
+func (s *Store) poll() (worked bool) {
 	for i := range s.workers {
 		worked = s.pool.Poll(i) || worked
 	}

@@ -310,7 +310,7 @@ func TestRunningStoresServeManyClientsAndStopClean(t *testing.T) {
 				t.Errorf("%s on %d: %s", sum.Desc.Shard, s.cfg.Store, sum.Faulted)
 			}
 		}
-		if ok, detail := s.SyncHealthy(); !ok {
+		if ok, detail := SyncHealthy(s.engine); !ok {
 			t.Error(detail)
 		}
 	}

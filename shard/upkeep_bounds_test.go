@@ -19,9 +19,9 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	setLevels := func(own, others engine.SpaceLevel) {
 		for _, id := range []base.StoreID{1, 2, 3} {
 			if n := c.nodes[id]; n == leader {
-				n.store.SetSpace(own)
+				n.store.SetSpace(own, 1<<40)
 			} else {
-				n.store.SetSpace(others)
+				n.store.SetSpace(others, 0)
 			}
 		}
 		c.tick()
@@ -37,7 +37,6 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	}
 
 	setLevels(engine.SpaceOK, engine.SpaceCritical)
-	leader.store.SetSpare(1 << 40)
 	want("on the disks of followers", 3, wire.OK, 0)
 	want("beyond what followers have to take", 3, wire.DiskFull, wire.DiskFullForGood)
 	step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: make([]byte, 1<<20)}
@@ -51,12 +50,11 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	want("after the followers had room", 3, wire.OK, 0)
 
 	setLevels(engine.SpaceOK, engine.SpaceLow)
-	leader.store.SetSpace(engine.SpaceLow)
-	leader.store.SetSpare(10 << 20)
+	leader.store.SetSpace(engine.SpaceLow, 10<<20)
 	want("within the spare bytes", 6, wire.OK, 0)
 	want("beyond the rest of them", 6, wire.DiskFull, 0)
 	want("beyond all of them", 11, wire.DiskFull, wire.DiskFullForGood)
-	leader.store.SetSpare(0)
+	leader.store.space.setSpare(0)
 	want("without new bytes", 0, wire.OK, 0)
 }
 
@@ -82,14 +80,14 @@ func TestADeleteThatMayRecordARowTakesSpareBytes(t *testing.T) {
 		}
 	}
 	space.setLevel(engine.SpaceLow)
-	leader.store.SetSpare(wire.MaxReturnedValue)
+	leader.store.space.setSpare(wire.MaxReturnedValue)
 	withPut := recordingDelete("a")
 	withPut.Value = (&wire.Sub{Code: wire.OpPut, Key: withPut.Key}).Append(withPut.Value)
 	want("with a put", withPut, wire.DiskFull)
 	want("within the spare bytes", recordingDelete("a"), wire.OK)
 	want("beyond them", recordingDelete("a"), wire.DiskFull)
 
-	leader.store.SetSpare(1 << 30)
+	leader.store.space.setSpare(1 << 30)
 	for id, n := range c.nodes {
 		if n != leader {
 			space.setOther(id, engine.SpaceCritical)

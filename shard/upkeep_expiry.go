@@ -139,8 +139,8 @@ type waiterFunc func(wire.Answer)
 // Complete implements Waiter.
 func (f waiterFunc) Complete(_ uint64, a wire.Answer) { f(a) }
 
-// AwaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too. Before it runs again, op.Began must be due.Arg.
-func (s *Store) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
+// awaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too.
+func (s *Store) awaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 	done := func(a wire.Answer) {
 		if a.Req = req.Req; a.Code == wire.Ambiguous {
 			a.Code = wire.Unavailable

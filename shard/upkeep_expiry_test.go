@@ -32,7 +32,7 @@ func TestRowsThatAreNotDueWakeNoShard(t *testing.T) {
 	if oldest, err := s.sweeper.pass(t.Context(), 0, now, false); err != nil || oldest != now-1 {
 		t.Fatalf("oldest entry %d: %v", oldest, err)
 	}
-	s.Poll()
+	s.poll()
 	if left, _ := s.engine.Expiring(engine.Expiring{}, math.MaxUint64, math.MaxInt); len(left) != 1 || !c.asleep(7) {
 		t.Errorf("entries %v; asleep: %t", left, c.asleep(7))
 	}

@@ -32,7 +32,11 @@ import (
 const quietElections = 5
 
 // SetSpace tells the store how much room its disk has. The store acts on it at once and on every later tick.
-func (s *Store) SetSpace(level engine.SpaceLevel) {
+//
+// spare is how many more bytes of entries the store may take in critical need of space, for shards that have no quorum without it.
+// Small entries are always taken. The writes that Config.Upkeep recognizes count against the same limit.
+func (s *Store) SetSpace(level engine.SpaceLevel, spare int64) {
+	s.space.setSpare(spare)
 	if old := s.space.setLevel(level); old != level {
 		s.log.Warn("disk space level changed", "level", level.String(), "was", old.String())
 		s.peerStores.wakeQuiesced()
@@ -60,21 +64,12 @@ func addsBytes(op *wire.Op) bool {
 // Deletes, changes of members and the first entry of a term are smaller.
 const smallAppend = 4 << 10
 
-// OnDisk is the function for liveness.Config.OnDisk. level is an engine.SpaceLevel.
+// OnDisk tells the store how much room another store has. Store liveness calls it, unless leases are off. level is
+// an engine.SpaceLevel.
 func (s *Store) OnDisk(store base.StoreID, level uint8) {
 	s.space.setOther(store, engine.SpaceLevel(level))
 	s.peerStores.wakeQuiesced() // quiesced leaders may have to send entries to that store, or may take writes again
 }
-
-// SetSpare says how many more bytes of entries this store may take in critical need of space, for shards that have no
-// quorum without it. Small entries are always taken. The writes that Config.Upkeep recognizes count against the same limit.
-func (s *Store) SetSpare(bytes int64) {
-	s.space.spare.Store(bytes)
-	s.space.fullSpare.Store(bytes)
-}
-
-// DiskLevel returns the level that SetSpace was told last, for liveness.Config.Disk.
-func (s *Store) DiskLevel() uint8 { return uint8(s.space.level()) }
 
 // answers reports whether a store is alive, as far as store liveness knows.
 func (g *space) answers(store base.StoreID) bool {
@@ -139,6 +134,11 @@ func (g *space) setOther(store base.StoreID, level engine.SpaceLevel) {
 	}
 	g.others.Unlock()
 	g.updateTight()
+}
+
+func (g *space) setSpare(bytes int64) {
+	g.spare.Store(bytes)
+	g.fullSpare.Store(bytes)
 }
 
 // takeSpare reports whether entries of so many bytes may be taken in critical need of space, and counts them if so.

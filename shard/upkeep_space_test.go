@@ -34,7 +34,7 @@ func TestALeaderShortOfSpaceRefusesWhatAddsBytesAndServesTheRest(t *testing.T) {
 		return ans.Code
 	}
 	for _, level := range []engine.SpaceLevel{engine.SpaceLow, engine.SpaceCritical} {
-		n.store.SetSpace(level)
+		n.store.SetSpace(level, 0)
 		for what, got := range map[string]struct{ code, want wire.Code }{
 			"put":                  {ask(wire.OpPut, "b", "2"), wire.DiskFull},
 			"batch with a put":     {ask(wire.OpBatch, "b", string(del)+string(put)), wire.DiskFull},
@@ -60,7 +60,7 @@ func TestALeaderShortOfSpaceRefusesWhatAddsBytesAndServesTheRest(t *testing.T) {
 			t.Fatal("the leadership is gone")
 		}
 	}
-	n.store.SetSpace(engine.SpaceOK)
+	n.store.SetSpace(engine.SpaceOK, 0)
 	if got := ask(wire.OpPut, "b", "2"); got != wire.OK || n.store.space.declineSnapshots.Load() != nil {
 		t.Errorf("once there is room: %s", got)
 	}
@@ -72,14 +72,14 @@ func TestAStoreShortOfSpaceGivesItsLeadershipsToFitStores(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	c.leads(7, 1)
-	c.nodes[1].store.SetSpace(engine.SpaceLow)
+	c.nodes[1].store.SetSpace(engine.SpaceLow, 0)
 	c.until("n3 leads", func() bool { n := c.leader(7); return n != nil && n.id == 3 })
 	c.put(7, "b", "2")
 	// All of them: one takes the leadership at most a few times, and writes are refused, not lost in transfers.
 	full[1], full[3] = true, true
 	term := c.leader(7).store.replicas.lookup(7).lead.Load().term
-	c.nodes[2].store.SetSpace(engine.SpaceLow)
-	c.nodes[3].store.SetSpace(engine.SpaceLow)
+	c.nodes[2].store.SetSpace(engine.SpaceLow, 0)
+	c.nodes[3].store.SetSpace(engine.SpaceLow, 0)
 	c.ticks(100)
 	if l := c.leader(7); l == nil || l.store.replicas.lookup(7).lead.Load().term > term+1 {
 		t.Fatal("leaderships go round among full stores")
@@ -97,7 +97,7 @@ func testAFullFollower(t *testing.T, c *cluster) {
 	c.leads(7, 1)
 	c.everywhere(7, "a", "1")
 	n := c.nodes[3]
-	n.store.SetSpace(engine.SpaceCritical)
+	n.store.SetSpace(engine.SpaceCritical, 0)
 	c.tick() // a heartbeat tells the leader
 	_, last, _ := n.log(7)
 	for range 5 {
@@ -110,7 +110,7 @@ func testAFullFollower(t *testing.T, c *cluster) {
 	if l, _, ok := n.store.Leader(7); !ok || l != 1 {
 		t.Fatal("it does not hear its leader any more")
 	}
-	n.store.SetSpace(engine.SpaceLow)
+	n.store.SetSpace(engine.SpaceLow, 0)
 	c.everywhere(7, "b", "2")
 }
 
@@ -248,7 +248,7 @@ func (c *cluster) ask(code wire.OpCode, id base.ShardID, key, value string) wire
 func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 	c := fullWorld(t)
 	for _, id := range []base.StoreID{1, 2} {
-		c.nodes[id].store.SetSpace(engine.SpaceCritical)
+		c.nodes[id].store.SetSpace(engine.SpaceCritical, 0)
 	}
 	c.tick()
 	c.tick() // the beats tell everybody
@@ -281,13 +281,13 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 		}
 		c.start(n)
 		if id != 3 {
-			n.store.SetSpace(engine.SpaceCritical)
+			n.store.SetSpace(engine.SpaceCritical, 0)
 		}
 		c.ticks(20)
 		served("after the restart of " + id.String())
 	}
 	for _, id := range []base.StoreID{1, 2} {
-		c.nodes[id].store.SetSpace(engine.SpaceOK)
+		c.nodes[id].store.SetSpace(engine.SpaceOK, 0)
 	}
 	c.tick()
 	c.tick()
@@ -303,7 +303,7 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	c := fullWorld(t)
 	full := c.nodes[3]
-	full.store.SetSpace(engine.SpaceCritical)
+	full.store.SetSpace(engine.SpaceCritical, 0)
 	c.until("it leads nothing", func() bool { return c.leader(9) != nil && c.leader(9) != full })
 	c.ticks(5)
 	sent := 0
@@ -334,7 +334,7 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	})
 	// One of the others goes: now it is needed, and takes what it lacks.
 	c.stop(c.nodes[1])
-	full.store.SetSpare(1 << 20)
+	full.store.space.setSpare(1 << 20)
 	for _, id := range fullShards {
 		c.mustGet(id, keyOf(id, "more"), "2")
 	}
@@ -343,7 +343,7 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 		t.Errorf("a put that only a full disk could take: %s, %d, %q", a.Code, a.Arg, a.Payload)
 	}
 	c.start(c.nodes[1])
-	full.store.SetSpace(engine.SpaceOK)
+	full.store.SetSpace(engine.SpaceOK, 0)
 	for _, id := range fullShards {
 		c.everywhere(id, keyOf(id, "more"), "2")
 	}
@@ -368,7 +368,7 @@ func TestLargeEntriesAreTakenOnAFullDiskOnlyWithinWhatIsSpared(t *testing.T) {
 	c.stop(c.nodes[1])
 	n := c.nodes[2]
 	c.until("leaders", func() bool { return c.leader(7) != nil })
-	n.store.SetSpace(engine.SpaceCritical)
+	n.store.SetSpace(engine.SpaceCritical, 0)
 	r := n.store.replicas.lookup(7)
 	m := func(size int) *raftwire.RaftMessage {
 		out := &raftwire.RaftMessage{}
@@ -376,7 +376,7 @@ func TestLargeEntriesAreTakenOnAFullDiskOnlyWithinWhatIsSpared(t *testing.T) {
 		out.Msg.Entries = append(out.Msg.Entries, raftpb.Entry{Data: make([]byte, size)})
 		return out
 	}
-	n.store.SetSpare(100 << 10)
+	n.store.space.setSpare(100 << 10)
 	for i, want := range []struct {
 		size    int
 		refused bool
@@ -413,8 +413,7 @@ func TestQuorumsCountBothHalvesOfAJointConfiguration(t *testing.T) {
 func TestAFullDiskHelpsWhereAnotherReplicaHasStopped(t *testing.T) {
 	c := fullWorld(t)
 	full, damaged := c.nodes[3], c.nodes[2]
-	full.store.SetSpace(engine.SpaceCritical)
-	full.store.SetSpare(1 << 20)
+	full.store.SetSpace(engine.SpaceCritical, 1<<20)
 	c.until("store 1 leads", func() bool {
 		l := c.leader(7)
 		return l != nil && l.id == 1
@@ -432,7 +431,7 @@ func TestAFullDiskHelpsWhereAnotherReplicaHasStopped(t *testing.T) {
 	if got := c.ask(wire.OpDelete, 7, "agone", ""); got.Code != wire.OK {
 		t.Errorf("delete: %s %s", got.Code, got.Payload)
 	}
-	full.store.SetSpace(engine.SpaceOK)
+	full.store.SetSpace(engine.SpaceOK, 0)
 	c.until("puts are taken again", func() bool {
 		c.tick()
 		return c.ask(wire.OpPut, 7, "anewer", "3").Code == wire.OK
@@ -441,9 +440,9 @@ func TestAFullDiskHelpsWhereAnotherReplicaHasStopped(t *testing.T) {
 
 func TestAnEarlierLackOfSpaceDoesNotDelayAHandOver(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	lead.store.SetSpace(engine.SpaceLow)
+	lead.store.SetSpace(engine.SpaceLow, 0)
 	c.until("it is handed over", func() bool { n := c.leader(7); return n != nil && n != lead })
-	lead.store.SetSpace(engine.SpaceOK)
+	lead.store.SetSpace(engine.SpaceOK, 0)
 	c.outcome(c.transfer(c.leader(7), 7, lead.id))
 	c.until("it is back", func() bool { return c.leader(7) == lead })
 	lead.store.PauseLeading(true)
@@ -462,7 +461,7 @@ func TestTheBestOfSeveralUnfitStoresLeads(t *testing.T) {
 	step := func(low, want base.StoreID, transfers uint64) {
 		t.Helper()
 		before := term()
-		c.nodes[low].store.SetSpace(engine.SpaceLow)
+		c.nodes[low].store.SetSpace(engine.SpaceLow, 0)
 		c.ticks(100)
 		if got := c.leader(7).id; got != want || term() != before+transfers {
 			t.Fatalf("after the disk of %s became low, %s leads, %d terms later", low, got, term()-before)

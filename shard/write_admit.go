@@ -239,14 +239,8 @@ func (g *admissions) chargeAppend(store base.StoreID, size int64, now time.Durat
 	g.mu.queue.ChargeAppend(store, size, now)
 }
 
-// WriteRate is the function for liveness.Config.WriteRate: the bytes a second that this store takes from each other one, or
-// 0 if there is no limit.
-func (s *Store) WriteRate() uint64 { return s.admissions.ownRate.Load() }
-
-// OnWriteRate is the function for liveness.Config.OnWriteRate. The limit of a store that falls silent lapses.
-func (s *Store) OnWriteRate(store base.StoreID, rate uint64) { s.admissions.OnWriteRate(store, rate) }
-
-func (g *admissions) OnWriteRate(store base.StoreID, rate uint64) {
+// onWriteRate is liveness.Hooks.OnWriteRate. The limit of a store that falls silent lapses.
+func (g *admissions) onWriteRate(store base.StoreID, rate uint64) {
 	s := g.store
 	if s.cfg.NoAdmission {
 		return
@@ -421,9 +415,9 @@ func (g *admissions) close() {
 }
 
 // Admission returns the state of admission now.
-func (s *Store) Admission() Admission { return s.admissions.Admission() }
+func (s *Store) Admission() Admission { return s.admissions.state() }
 
-func (g *admissions) Admission() Admission {
+func (g *admissions) state() Admission {
 	b, _ := g.backlog()
 	now := g.store.clock.Boot()
 	g.mu.Lock()

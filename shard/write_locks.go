@@ -163,6 +163,8 @@ type ShardParts struct {
 	Shard base.ShardID
 	Leads bool
 	Parts *apply.Parts
+	// Waiters is the queue for the locks, the first one first. Only Contended sets it.
+	Waiters []LockWaiter
 }
 
 // Parts returns the replicas that have part records, by shard. It wakes none.
@@ -181,8 +183,8 @@ func (s *Store) Parts() []ShardParts {
 // Contended returns the replicas that have locks or a queue for them, by shard. It looks at all replicas, and wakes none.
 func (s *Store) Contended() (out []ShardParts) {
 	for _, r := range s.replicas.all() {
-		if parts := r.isolation.Parts(); len(parts.Locked()) > 0 || len(r.lockWaiters()) > 0 {
-			out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: parts})
+		if parts, waiters := r.isolation.Parts(), r.lockWaiters(); len(parts.Locked()) > 0 || len(waiters) > 0 {
+			out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: parts, Waiters: waiters})
 		}
 	}
 	return out
@@ -192,8 +194,13 @@ func (s *Store) Contended() (out []ShardParts) {
 func (s *Store) PartsAppeared() <-chan struct{} { return s.locks.appeared }
 
 // AwaitLocks is for a read that was answered with wire.FlagLocked. It completes the request with OK once the read may run
-// again, or with the answer that ends it. op must not change until then.
-func (s *Store) AwaitLocks(op *wire.Op, req ReadRequest) {
+// again, or with the answer that ends it. op must not change until then. If the answer also has wire.FlagDue, the read waits
+// for a log entry, such as the removal of expired rows, and op.Began must be a.Arg before it runs again.
+func (s *Store) AwaitLocks(op *wire.Op, a *wire.Answer, req ReadRequest) {
+	if a.Flags&wire.FlagDue != 0 {
+		s.awaitExpiry(op, a, req)
+		return
+	}
 	r := s.replicas.serving(op.Shard)
 	if r == nil {
 		req.Waiter.Complete(req.Req, s.absentFor(op))
@@ -228,14 +235,6 @@ type LockWaiter struct {
 	Keys    wire.Footprint // must not be changed
 	For     time.Duration  // since it came
 	Granted bool           // it has its turn: a claim that holds, or a Prepare on its way through the log
-}
-
-// LockWaiters returns the queue for the locks of a shard, the first one first.
-func (s *Store) LockWaiters(shard base.ShardID) []LockWaiter {
-	if r := s.replicas.serving(shard); r != nil {
-		return r.lockWaiters()
-	}
-	return nil
 }
 
 func (r *replica) lockWaiters() (out []LockWaiter) {

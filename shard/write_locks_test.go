@@ -147,7 +147,7 @@ func TestNobodyWaitsForAResolveThatHasArrived(t *testing.T) {
 	c.next++
 	read := c.next
 	c.answers.expect(read)
-	c.leader(lockedShard).store.AwaitLocks(&scan, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.answers})
+	c.leader(lockedShard).store.AwaitLocks(&scan, &wire.Answer{Flags: wire.FlagLocked}, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.answers})
 	c.send(resolveTry(3, version))
 	c.want(c.send(withoutWaiting(preparePuts(4, 0, "b"))), wire.Busy)
 	c.want(read, wire.OK)

@@ -201,7 +201,7 @@ func TestDeadlinesAreAmbiguousOnceProposedAndDefiniteBefore(t *testing.T) {
 			t.Fatal("answered before the deadline")
 		}
 		c.clock.now.Add(int64(100 * time.Millisecond))
-		c.each(func(n *testNode) { n.store.TickAll() })
+		c.each(func(n *testNode) { n.store.tick(true) })
 		c.drain()
 	}
 	for req, want := range map[uint64]wire.Code{proposed: wire.Ambiguous, queued: wire.TimedOut, read: wire.TimedOut} {

@@ -56,7 +56,7 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	})
 	s.stagedBytes.Add(float64(resp.Bytes))
 	if err == nil {
-		resp.Stamp, err = s.cfg.Store.Stamp(id)
+		resp.Stamp, err = s.stampOf(id)
 	}
 	if err != nil {
 		return nil, stepStatus(err)
@@ -64,12 +64,18 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	return resp, nil
 }
 
+// stampOf returns the highest version that the local replica of a shard has applied.
+func (s *Service) stampOf(id base.ShardID) (uint64, error) {
+	st, err := s.cfg.Store.AppliedState(id)
+	return st.Stamp, err
+}
+
 // awaitReplica returns the stamp of a shard, whose split this store may be about to apply.
 func (s *Service) awaitReplica(ctx context.Context, id base.ShardID) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	for ; ; ctxutil.Sleep(ctx, 10*time.Millisecond) {
-		stamp, err := s.cfg.Store.Stamp(id)
+		stamp, err := s.stampOf(id)
 		if _, absent := errors.AsType[*shard.NotFoundError](err); !absent || ctx.Err() != nil {
 			return stamp, err
 		}
@@ -153,7 +159,7 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 	}
 	set := shard.TablesOf(base.ShardID(req.ShardId), &cmd)
 	leader, _, _ := s.cfg.Store.Leader(set.Shard)
-	if stamp, _ := s.cfg.Store.Stamp(set.Shard); leader == s.cfg.Node && cmd.Rows > 0 && stamp < cmd.Version && !s.cfg.Engine.HasTables(set) {
+	if stamp, _ := s.stampOf(set.Shard); leader == s.cfg.Node && cmd.Rows > 0 && stamp < cmd.Version && !s.cfg.Engine.HasTables(set) {
 		if err := s.copyTables(ctx, missingTables{set, base.StoreID(req.Holder)}); err != nil {
 			return nil, status.Errorf(codes.Unavailable, "copy staged rows: %v", err)
 		}

@@ -102,18 +102,20 @@ func (s *testStore) start() {
 				}
 				return a
 			}})),
-		Leads: func(g Group) bool { return s.leads[g] },
-		OnLapse: func(store base.StoreID, epoch uint64) {
-			if s.ended[epoch] {
-				s.w.t.Errorf("%s: epoch %x of %s ended twice", s.id, epoch, store)
-			}
-			s.ended[epoch] = true
-			s.note("lapse %s %s", store, short(epoch))
+		Hooks: Hooks{
+			Leads: func(g Group) bool { return s.leads[g] },
+			OnLapse: func(store base.StoreID, epoch uint64) {
+				if s.ended[epoch] {
+					s.w.t.Errorf("%s: epoch %x of %s ended twice", s.id, epoch, store)
+				}
+				s.ended[epoch] = true
+				s.note("lapse %s %s", store, short(epoch))
+			},
+			OnSupport: func(store base.StoreID, epoch uint64, fresh bool) {
+				s.note("support %s %s fresh=%v", store, short(epoch), fresh)
+			},
+			OnReleased: func(_ base.StoreID, items []Group) { s.released = append(s.released, items...) },
 		},
-		OnSupport: func(store base.StoreID, epoch uint64, fresh bool) {
-			s.note("support %s %s fresh=%v", store, short(epoch), fresh)
-		},
-		OnReleased: func(_ base.StoreID, items []Group) { s.released = append(s.released, items...) },
 	}
 	if s.w.config != nil {
 		s.w.config(&cfg)

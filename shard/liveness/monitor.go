@@ -51,15 +51,29 @@ type Config struct {
 	// Healthy reports whether the store may lead. A store that may not asks for no support (V10). nil means always. It
 	// must be cheap, and is called without a lock held.
 	Healthy func() bool
+	// Send hands a body to the transport. It never blocks, may drop, and keeps the payload. It is called with the
+	// Monitor's lock held and must not call back.
+	Send func(to base.StoreID, payload []byte)
+
+	// Unreached reports that new connections to this incarnation of a store fail although its bodies arrive. The store is
+	// told, since its clients will have the same trouble. It must be cheap, and is called with the Monitor's lock held.
+	// nil means false.
+	Unreached func(store base.StoreID, incarnation uint64) bool
+
+	Hooks // may be set later, with Attach
+
+	Logger     *slog.Logger          // nil: discarded
+	Registerer prometheus.Registerer // nil: no metrics
+}
+
+// Hooks connect a Monitor to the replicas of its store. Any of them may be nil.
+type Hooks struct {
 	// Disk returns how full this store's disk is, from 0 (enough space) to 2 (next to none), for its peers. It must be
 	// cheap. nil means 0.
 	Disk func() uint8
 	// WriteRate returns the bytes of writes a second that this store takes from each peer. It must be cheap, and is called
 	// with the Monitor's lock held. nil or 0 means no limit.
 	WriteRate func() uint64
-	// Send hands a body to the transport. It never blocks, may drop, and keeps the payload. It is called with the
-	// Monitor's lock held and must not call back.
-	Send func(to base.StoreID, payload []byte)
 
 	// OnLapse: this store no longer supports another one, since the time is over or the other store has a new
 	// incarnation. What was promised under this epoch binds nobody any more.
@@ -67,10 +81,6 @@ type Config struct {
 	// OnSupport: another store begins to support this one, or does so again after this one had ceased to count on it.
 	// fresh is true if the epoch is new.
 	OnSupport func(store base.StoreID, epoch uint64, fresh bool)
-	// Unreached reports that new connections to this incarnation of a store fail although its bodies arrive. The store is
-	// told, since its clients will have the same trouble. It must be cheap, and is called with the Monitor's lock held.
-	// nil means false.
-	Unreached func(store base.StoreID, incarnation uint64) bool
 	// OnDisk: the disk of a store has another level than before. Before the first body the level is 0.
 	OnDisk func(store base.StoreID, level uint8)
 	// OnWriteRate: a store has said what its WriteRate is. It is called for each body with a limit, and the first without.
@@ -83,10 +93,20 @@ type Config struct {
 	Leads func(g Group) bool
 	// Follows returns the groups in which a replica here has granted a lease to a leader on that store. nil: no checks.
 	Follows func(store base.StoreID) []Group
-
-	Logger     *slog.Logger          // nil: discarded
-	Registerer prometheus.Registerer // nil: no metrics
 }
+
+func (h Hooks) withDefaults() Hooks {
+	if h.WriteRate == nil {
+		h.WriteRate = func() uint64 { return 0 }
+	}
+	if h.Disk == nil {
+		h.Disk = func() uint8 { return 0 }
+	}
+	return h
+}
+
+// Attach replaces the hooks. A store is created after its Monitor, and calls Attach before the Monitor runs or receives a body.
+func (m *Monitor) Attach(h Hooks) { m.cfg.Hooks = h.withDefaults() }
 
 // Validate returns why New would refuse the Config, or nil.
 func (c *Config) Validate() error {
@@ -120,12 +140,7 @@ func (c Config) withDefaults() Config {
 	if c.Unreached == nil {
 		c.Unreached = func(base.StoreID, uint64) bool { return false }
 	}
-	if c.WriteRate == nil {
-		c.WriteRate = func() uint64 { return 0 }
-	}
-	if c.Disk == nil {
-		c.Disk = func() uint8 { return 0 }
-	}
+	c.Hooks = c.Hooks.withDefaults()
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }

@@ -565,10 +565,12 @@ func TestRunBeatsAndSeesLapsesInTime(t *testing.T) {
 						time.AfterFunc(ms, func() { mons[to].Receive(id, 1, payload) })
 					}
 				},
-				OnLapse: func(base.StoreID, uint64) {
-					mu.Lock()
-					defer mu.Unlock()
-					lapse = clk.Boot()
+				Hooks: Hooks{
+					OnLapse: func(base.StoreID, uint64) {
+						mu.Lock()
+						defer mu.Unlock()
+						lapse = clk.Boot()
+					},
 				},
 			})
 		}

@@ -103,7 +103,7 @@ func (c *live) merge(rng *rand.Rand, id uint64, left, right *base.Descriptor) {
 func (c *live) confirmed(cmd *wire.CommitMerge) bool {
 	n := 0
 	c.each(func(s *shard.Store) bool {
-		if st, err := s.MergeState(cmd.Right.Shard); err == nil && st.Confirms(cmd.ID, cmd.Frozen) {
+		if st, err := s.AppliedState(cmd.Right.Shard); err == nil && st.Confirms(cmd.ID, cmd.Frozen) {
 			n++
 		}
 		return true
@@ -118,7 +118,7 @@ func (n *liveNode) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.M
 		time.Sleep(tick / 10)
 		out := apply.MergeUnknown
 		c.each(func(s *shard.Store) bool { // what is final is so at any replica
-			if o, err := s.MergeDecision(q.Left, q.ID, q.Epoch); err == nil && o.Final() {
+			if o, err := s.MergeDecision(shard.MergeQuestion{ID: q.ID, Left: q.Left, Epoch: q.Epoch}); err == nil && o.Final() {
 				out = o
 			}
 			return !out.Final()

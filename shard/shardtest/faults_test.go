@@ -417,7 +417,7 @@ func (c *live) writeEverywhere() {
 func (c *live) applied(sh base.ShardID) (indexes []uint64) {
 	synctest.Wait()
 	for _, n := range c.nodes {
-		if sum, ok := n.mu.store.Summary(sh); ok {
+		if sum, ok := n.mu.store.Status(sh); ok {
 			indexes = append(indexes, sum.Applied)
 		}
 	}

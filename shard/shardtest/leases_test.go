@@ -155,17 +155,10 @@ func (in *inlet) Liveness(from base.StoreID, incarnation uint64, payload []byte)
 	in.push(func() { in.store.Liveness(from, incarnation, payload) })
 }
 
-// newMonitor makes the Monitor of a life of a store; store and send are called once that runs.
-func newMonitor(
-	id base.StoreID, life uint64, c clock.Clock, stores int, store func() *shard.Store, send func(base.StoreID, []byte),
-) *liveness.Monitor {
+// newMonitor makes the Monitor of a life of a store; send is called once that runs.
+func newMonitor(id base.StoreID, life uint64, c clock.Clock, stores int, send func(base.StoreID, []byte)) *liveness.Monitor {
 	cfg := liveness.Config{
 		Store: id, Incarnation: life, Promise: promise, Margin: margin, Interval: tick, Clock: c, Send: send,
-		OnLapse:    func(s base.StoreID, epoch uint64) { store().OnLapse(s, epoch) },
-		OnSupport:  func(s base.StoreID, epoch uint64, fresh bool) { store().OnSupport(s, epoch, fresh) },
-		OnReleased: func(s base.StoreID, gs []liveness.Group) { store().OnReleased(s, gs) },
-		Leads:      func(g liveness.Group) bool { return store().Leads(g) },
-		Follows:    func(s base.StoreID) []liveness.Group { return store().Follows(s) },
 	}
 	if life > 1 {
 		cfg.Recorded = promise
@@ -201,7 +194,7 @@ func (c *live) checkHolders(sh base.ShardID) {
 	leader, term := c.obs.lastLeader(sh)
 	for _, n := range c.nodes {
 		if s, _, ok := n.use(); ok {
-			if sum, _ := s.Summary(sh); sum.Lease && n.id != leader && sum.Term <= term {
+			if sum, _ := s.Status(sh); sum.Lease && n.id != leader && sum.Term <= term {
 				c.t.Errorf("%s holds a lease of %s in term %d, and %s leads in term %d (seed %d)", n.id, sh, sum.Term, leader, term, c.seed)
 			}
 			n.using.Done()
@@ -212,7 +205,7 @@ func (c *live) checkHolders(sh base.ShardID) {
 // checkWithdrawn checks rule V4 on a message that leaves a store. A replica that holds a lease sends nothing of a later term, and no
 // order to campaign. The response to a pre-vote is exempt, because it promises nothing.
 func (c *live) checkWithdrawn(s *shard.Store, m *raftwire.RaftMessage) {
-	sum, _ := s.Summary(m.Shard)
+	sum, _ := s.Status(m.Shard)
 	if !sum.Lease || sum.Replica != m.From || m.Msg.Type == raftpb.MsgPreVoteResp {
 		return
 	}

@@ -103,7 +103,7 @@ func (n *liveNode) start() {
 		},
 	}
 	if !n.c.how.noLeases {
-		cfg.Liveness = newMonitor(n.id, n.life, n.clock(), n.c.how.stores, func() *shard.Store { return store }, n.sendLiveness)
+		cfg.Liveness = newMonitor(n.id, n.life, n.clock(), n.c.how.stores, n.sendLiveness)
 	}
 	if n.c.how.moves {
 		cfg.Snapshots, cfg.Compaction = carrier{n}, shard.Compaction{FloorBytes: 2 << 10, ShardCapBytes: 4 << 10, Factor: 1}
@@ -238,9 +238,9 @@ func (n *liveNode) do(op *wire.Op) (a wire.Answer) {
 		return wire.Answer{Code: wire.Unavailable}
 	}
 	defer n.using.Done()
-	before, _ := store.Summary(op.Shard)
+	before, _ := store.Status(op.Shard)
 	defer func() {
-		after, _ := store.Summary(op.Shard)
+		after, _ := store.Status(op.Shard)
 		if before.Freeze != nil && before.Freeze == after.Freeze && op.Code.IsRead() && (a.Code == wire.OK || a.Code == wire.NotFound) {
 			n.c.t.Errorf("%s serves a read of %s, which is frozen for a merge (seed %d)", n.id, op.Shard, n.c.seed)
 		}
@@ -292,7 +292,7 @@ func (c *live) each(f func(s *shard.Store) bool) {
 // atLeader calls f with the store that leads a shard, if there is one, and with that store's descriptor.
 func (c *live) atLeader(sh base.ShardID, f func(s *shard.Store, d *base.Descriptor)) {
 	c.each(func(s *shard.Store) bool {
-		sum, _ := s.Summary(sh)
+		sum, _ := s.Status(sh)
 		if !sum.Leads || sum.Desc == nil {
 			return true
 		}
@@ -366,7 +366,7 @@ func (c *live) anyShard(rng *rand.Rand) base.ShardID {
 func (c *live) leader(rng *rand.Rand, sh base.ShardID) *liveNode {
 	for _, n := range c.nodes {
 		if n.up() {
-			if sum, _ := n.mu.store.Summary(sh); sum.Leads {
+			if sum, _ := n.mu.store.Status(sh); sum.Leads {
 				return n
 			}
 		}

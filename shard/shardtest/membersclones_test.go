@@ -134,7 +134,7 @@ func (m *moveRun) verify(what string, w *sim) {
 		}
 		gone := make(chan error, 1)
 		store := n.store
-		go func() { gone <- store.RemoveReplica(context.Background(), 7, st.Replica, d) }()
+		go func() { gone <- store.RemoveReplica(context.Background(), 7, st.Replica, shard.Proof{Desc: d}) }()
 		w.until("removal by proof", func() bool { synctest.Wait(); return len(gone) > 0 })
 		if err := <-gone; err != nil {
 			t.Errorf("%s: %v", what, err)

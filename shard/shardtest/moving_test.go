@@ -205,11 +205,11 @@ func (c *live) reconcile() {
 		}
 		for _, o := range n.mu.store.Orphans() {
 			d := c.leaderDesc(o.Shard)
-			if sum, _ := n.mu.store.Summary(o.Shard); d == nil || sum.Leads {
+			if sum, _ := n.mu.store.Status(o.Shard); d == nil || sum.Leads {
 				continue
 			}
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-			err := n.mu.store.RemoveReplica(ctx, o.Shard, o.Replica, d)
+			err := n.mu.store.RemoveReplica(ctx, o.Shard, o.Replica, shard.Proof{Desc: d})
 			cancel()
 			var not *shard.ProofError
 			switch {

@@ -203,7 +203,7 @@ func (s *sim) start(n *node) {
 		},
 	}
 	if s.leases {
-		n.monitor = newMonitor(n.id, n.life, s.clock, s.size, func() *shard.Store { return n.store },
+		n.monitor = newMonitor(n.id, n.life, s.clock, s.size,
 			func(to base.StoreID, payload []byte) { n.net.SendLiveness(to, payload) })
 		cfg.Liveness = n.monitor
 	}
@@ -303,7 +303,7 @@ func (s *sim) poll(n *node) (worked bool) {
 	if watch {
 		n.hold()
 	}
-	worked = n.store.Poll()
+	worked = shard.Stepper{Store: n.store}.Poll()
 	synctest.Wait()
 	s.reap()
 	if worked {
@@ -381,7 +381,7 @@ func (s *sim) tick(nodes ...*node) {
 	s.beat(nodes)
 	for _, n := range nodes {
 		if n.store != nil {
-			n.store.TickAll()
+			shard.Stepper{Store: n.store}.Tick()
 		}
 	}
 	s.settle()

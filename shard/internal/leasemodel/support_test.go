@@ -52,22 +52,24 @@ func newSupport(st *store) *support {
 		Store: st.id, Incarnation: st.life, Promise: promise, Margin: margin, Interval: beat,
 		CheckInterval: -1, Clock: boot{st},
 		Send: func(to base.StoreID, payload []byte) { s.sent = append(s.sent, body{to, payload}) },
-		OnLapse: func(store base.StoreID, epoch uint64) {
-			s.said = append(s.said, hint{store: store, kind: lapse, epoch: epoch})
-		},
-		OnSupport: func(store base.StoreID, epoch uint64, isFresh bool) {
-			kind := again
-			if isFresh {
-				kind = fresh
-			}
-			s.said = append(s.said, hint{store: store, kind: kind, epoch: epoch})
-		},
-		OnReleased: func(from base.StoreID, items []liveness.Group) {
-			s.said = append(s.said, hint{store: from, kind: released, items: items})
-		},
-		Leads: func(g liveness.Group) bool {
-			r := st.replica(g.Shard)
-			return r != nil && r.leads == g.Term
+		Hooks: liveness.Hooks{
+			OnLapse: func(store base.StoreID, epoch uint64) {
+				s.said = append(s.said, hint{store: store, kind: lapse, epoch: epoch})
+			},
+			OnSupport: func(store base.StoreID, epoch uint64, isFresh bool) {
+				kind := again
+				if isFresh {
+					kind = fresh
+				}
+				s.said = append(s.said, hint{store: store, kind: kind, epoch: epoch})
+			},
+			OnReleased: func(from base.StoreID, items []liveness.Group) {
+				s.said = append(s.said, hint{store: from, kind: released, items: items})
+			},
+			Leads: func(g liveness.Group) bool {
+				r := st.replica(g.Shard)
+				return r != nil && r.leads == g.Term
+			},
 		},
 	}
 	if st.life > 1 {

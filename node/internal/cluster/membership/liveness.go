@@ -32,7 +32,7 @@ type LivenessConfig struct {
 	Registerer prometheus.Registerer
 }
 
-// Liveness connects the store liveness protocol of package shard/liveness to this node's store, disk and transport. In that
+// Liveness connects the store liveness protocol of package shard/liveness to this node's peers, disk and transport. In that
 // protocol, nodes promise to support each other's leases and record when they last heard from each other.
 type Liveness struct {
 	*liveness.Monitor
@@ -57,17 +57,8 @@ func NewLiveness(cfg LivenessConfig) (*Liveness, error) {
 		// Where support lapses repeatedly, a promise may grow to four times its length, up to five seconds.
 		MaxPromise: max(cfg.Promise, min(4*cfg.Promise, 5*time.Second)),
 		Healthy:    cfg.DiskHealthy, Unreached: l.cannotReach,
-		Disk:        func() uint8 { return l.store.DiskLevel() },
-		WriteRate:   func() uint64 { return l.store.WriteRate() },
-		Send:        func(to base.StoreID, payload []byte) { l.transport.SendLiveness(to, payload) },
-		OnDisk:      func(s base.StoreID, level uint8) { l.store.OnDisk(s, level) },
-		OnWriteRate: func(s base.StoreID, rate uint64) { l.store.OnWriteRate(s, rate) },
-		OnLapse:     func(s base.StoreID, epoch uint64) { l.store.OnLapse(s, epoch) },
-		OnSupport:   func(s base.StoreID, epoch uint64, fresh bool) { l.store.OnSupport(s, epoch, fresh) },
-		OnReleased:  func(s base.StoreID, gs []liveness.Group) { l.store.OnReleased(s, gs) },
-		Leads:       func(g liveness.Group) bool { return l.store.Leads(g) },
-		Follows:     func(s base.StoreID) []liveness.Group { return l.store.Follows(s) },
-		Clock:       cfg.Clock, Logger: cfg.Logger, Registerer: cfg.Registerer,
+		Send:  func(to base.StoreID, payload []byte) { l.transport.SendLiveness(to, payload) },
+		Clock: cfg.Clock, Logger: cfg.Logger, Registerer: cfg.Registerer,
 	})
 	return l, nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/shard"
 )
 
 const (
@@ -113,9 +114,9 @@ func (r *Recoverer) recoverOne(ctx context.Context, req *pb.RecoverReplicaReques
 	sh, replica := base.ShardID(req.ShardId), base.ReplicaID(req.ReplicaId)
 	switch {
 	case req.Action == recoverDrop && d == nil:
-		return r.cfg.Store.GiveUp(ctx, sh, replica)
+		return r.cfg.Store.RemoveReplica(ctx, sh, replica, shard.Proof{Discarded: true})
 	case req.Action == recoverDrop:
-		return r.cfg.Store.RemoveReplica(ctx, sh, replica, d)
+		return r.cfg.Store.RemoveReplica(ctx, sh, replica, shard.Proof{Desc: d})
 	case req.Action == recoverCreate && d != nil:
 		var data []engine.KV
 		for _, kv := range req.MetaData {
@@ -123,9 +124,9 @@ func (r *Recoverer) recoverOne(ctx context.Context, req *pb.RecoverReplicaReques
 		}
 		return r.cfg.Store.Create(d, data, true)
 	case req.Action == recoverSettle:
-		return r.cfg.Store.Settle(ctx, sh, replica)
+		return r.cfg.Store.Recover(ctx, shard.Recovery{Shard: sh, Replica: replica, SettleOnly: true})
 	case req.Action == "" && d != nil:
-		return r.cfg.Store.Recover(ctx, replica, d, req.Version, req.Term)
+		return r.cfg.Store.Recover(ctx, shard.Recovery{Shard: sh, Replica: replica, Desc: d, Version: req.Version, Term: req.Term})
 	}
 	return fmt.Errorf("recover %s: unknown action %q, or no descriptor", sh, req.Action)
 }

@@ -26,7 +26,7 @@ const (
 type replicaSource interface {
 	Changed() ([]shard.Summary, []base.ShardID)
 	Summaries() []shard.Summary
-	Summary(base.ShardID) (shard.Summary, bool)
+	Status(base.ShardID) (shard.Status, bool)
 	Standings(context.Context, []base.ShardID) map[base.ShardID]shard.Standing
 	Contacts() map[base.StoreID]cluster.Contact
 }
@@ -80,9 +80,9 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 			continue
 		}
 		seen[id] = true
-		if sum, ok := from.Summary(id); ok {
-			sums = append(sums, sum)
-			s.noteLeadership(&sum)
+		if st, ok := from.Status(id); ok {
+			sums = append(sums, st.Summary)
+			s.noteLeadership(&st.Summary)
 		} else {
 			gone = append(gone, id)
 		}

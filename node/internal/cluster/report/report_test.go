@@ -141,10 +141,10 @@ func (s *toldStore) Changed() (sums []shard.Summary, gone []base.ShardID) {
 
 func (s *toldStore) Summaries() []shard.Summary { return slices.Collect(maps.Values(s.sums)) }
 
-func (s *toldStore) Summary(id base.ShardID) (shard.Summary, bool) {
+func (s *toldStore) Status(id base.ShardID) (shard.Status, bool) {
 	s.looks++
 	sum, ok := s.sums[id]
-	return sum, ok
+	return shard.Status{Summary: sum}, ok
 }
 
 func (s *toldStore) Standings(_ context.Context, ids []base.ShardID) map[base.ShardID]shard.Standing {

@@ -214,8 +214,8 @@ func (rp *Reporter) findMetaLeader(ctx context.Context) (base.StoreID, error) {
 	candidates := rp.cfg.Meta.Candidates()
 	p := candidates[rp.candidate%len(candidates)]
 	req := rp.newReport()
-	replicas, leaders := rp.cfg.Store.Counts()
-	req.ReplicaCount, req.LeaderCount = uint32(replicas), uint32(leaders)
+	census := rp.cfg.Store.Census()
+	req.ReplicaCount, req.LeaderCount = uint32(census.Replicas), uint32(census.Leaders)
 	if _, err := rp.send(ctx, p, req); err != nil {
 		return 0, err
 	}

@@ -98,7 +98,7 @@ func (c *Client) mergeDecision(ctx context.Context, q shard.MergeQuestion, id ba
 func (s *Server) MergeDecision(ctx context.Context, req *pb.MergeDecisionRequest) (
 	*pb.MergeDecisionResponse, error) {
 	left := base.ShardID(req.ShardId)
-	out, err := s.store.MergeDecisionOf(shard.MergeQuestion{
+	out, err := s.store.MergeDecision(shard.MergeQuestion{
 		ID: req.MergeId, Left: left, Epoch: base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 		Right: base.ShardID(req.RightShardId), Start: string(req.RightStart),
 	})
@@ -134,7 +134,7 @@ func (s *Server) AbortMerge(ctx context.Context, req *pb.AbortMergeRequest) (*pb
 		ID: req.MergeId, Left: base.ShardID(req.ShardId), Epoch: base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 		Right: base.ShardID(req.RightShardId), Start: string(req.RightStart),
 	}
-	if out, err := s.store.MergeDecisionOf(q); err == nil && out.Final() {
+	if out, err := s.store.MergeDecision(q); err == nil && out.Final() {
 		return &pb.AbortMergeResponse{Decision: out.String()}, nil
 	}
 	out, err := s.store.AbortMerge(ctx, q.Left, wire.AbortMerge{ID: q.ID, Right: q.Right, Epoch: q.Epoch})
@@ -200,7 +200,7 @@ func (mg *Merger) EndFreeze(ctx context.Context, req *pb.EndFreezeRequest) (*pb.
 	if lead, _, _ := mg.Store.Leader(id); lead != mg.Shards.Local.self {
 		return &pb.EndFreezeResponse{NotLeader: true, Leader: uint64(lead)}, nil
 	}
-	st, err := mg.Store.MergeState(id)
+	st, err := mg.Store.AppliedState(id)
 	if err != nil {
 		return nil, storeStatus(err)
 	}

@@ -143,9 +143,9 @@ func (or *Orphans) check(ctx context.Context, o shard.Orphan) {
 	var err error
 	switch {
 	case proof.Merged:
-		err = or.Store.RemoveMerged(ctx, o.Shard, o.Replica)
+		err = or.Store.RemoveReplica(ctx, o.Shard, o.Replica, shard.Proof{Merged: true})
 	case proof.Desc != nil:
-		err = or.Store.RemoveReplica(ctx, o.Shard, o.Replica, proof.Desc)
+		err = or.Store.RemoveReplica(ctx, o.Shard, o.Replica, shard.Proof{Desc: proof.Desc})
 	default:
 		or.Checks.WithLabelValues("kept").Inc()
 		or.removeFaultedVoter(ctx, o)

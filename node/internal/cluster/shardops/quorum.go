@@ -48,7 +48,10 @@ func (or *Orphans) removeFaultedVoter(ctx context.Context, o shard.Orphan) {
 	d.Epoch.ConfVer++
 	d.Epoch.Version++
 	name := base.ReplicaName(o.Shard, o.Replica)
-	if err := or.Store.GoAlone(ctx, o.Replica, d, o.Desc.Epoch.Version, resp.Status.Term+1); err != nil {
+	alone := shard.Recovery{
+		Shard: o.Shard, Replica: o.Replica, Desc: d, Version: o.Desc.Epoch.Version, Term: resp.Status.Term + 1, Lossless: true,
+	}
+	if err := or.Store.Recover(ctx, alone); err != nil {
 		or.Logger.Info("the replica cannot become the only voter yet", "replica", name, "err", err)
 		return
 	}

@@ -241,8 +241,8 @@ func sharesOf(sizes []uint64) []uint32 {
 }
 
 func (s *Server) keysByLoad(id base.ShardID, groups []engine.KeyGroup) (ChosenKeys, error) {
-	v, err := s.store.LoadSplit(id, groups...)
-	switch {
+	sample, err := s.store.LoadSample(id, 0, groups...)
+	switch v := sample.Split; {
 	case err != nil:
 		return ChosenKeys{}, cluster.LeadStatus(err)
 	case v.Key != nil:
@@ -255,7 +255,7 @@ func (s *Server) keysByLoad(id base.ShardID, groups []engine.KeyGroup) (ChosenKe
 		return ChosenKeys{}, status.Errorf(codes.Aborted, "split %s by load: too few requests were sampled to choose a key", id)
 	}
 	return ChosenKeys{}, status.Errorf(codes.FailedPrecondition,
-		"split %s by load: no key divides the %d sampled requests evenly enough", id, v.Samples)
+		"split %s by load: no key divides the %d sampled requests evenly enough", id, sample.Split.Samples)
 }
 
 // HotKeys returns the busiest keys of a shard, as sampled by its leader, and that leader. A limit of 0 selects the default.
@@ -281,12 +281,12 @@ func (s *Server) keys(ctx context.Context, id base.ShardID, what string, limit i
 	resp := &pb.ShardKeysResponse{}
 	switch what {
 	case keysHot:
-		keys, sampled, err := s.store.HotKeys(id, cmp.Or(limit, defaultHotKeys))
+		sample, err := s.store.LoadSample(id, cmp.Or(limit, defaultHotKeys))
 		if err != nil {
 			return nil, cluster.LeadStatus(err)
 		}
-		resp.Sampled = sampled
-		for _, k := range keys {
+		resp.Sampled = sample.Sampled
+		for _, k := range sample.HotKeys {
 			resp.Keys = append(resp.Keys, &pb.HotKey{Key: k.Key, Share: k.Share, Error: k.Error})
 		}
 	case keysEven:
@@ -297,11 +297,11 @@ func (s *Server) keys(ctx context.Context, id base.ShardID, what string, limit i
 			return nil, status.FromContextError(err).Err()
 		}
 		defer s.keyScans.Release(1)
-		keys, err := s.store.SampleKeys(ctx, id, limit)
+		div, err := s.store.SplitKeys(ctx, id, engine.SplitOptions{Parts: limit + 1, MaxKeys: limit})
 		if err != nil && !errors.Is(err, engine.ErrTooFewKeys) && !errors.Is(err, engine.ErrOneGroup) {
 			return nil, cluster.LeadStatus(err)
 		}
-		for _, k := range keys {
+		for _, k := range div.Keys {
 			resp.Keys = append(resp.Keys, &pb.HotKey{Key: k})
 		}
 	default:

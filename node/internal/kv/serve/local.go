@@ -181,7 +181,7 @@ func (r *localRead) respond(buf []byte) {
 		return
 	}
 	r.op.NoteWait(&out)
-	await(r.l.store, &r.op, &out, readRequest(&r.op, 0, r.deadline, r))
+	r.l.store.AwaitLocks(&r.op, &out, readRequest(&r.op, 0, r.deadline, r))
 }
 
 // readQueue runs confirmed reads. A new goroutine for each read would spend more time on growing its stack than on reading a cached

@@ -568,16 +568,7 @@ func (st *opStream) awaitLocks(id uint64, answer []byte) {
 	st.mu.slots[id].op.NoteWait(&a)
 	op, until := st.mu.slots[id].op, st.mu.slots[id].until
 	st.mu.Unlock()
-	await(st.m.Store, &op, &a, readRequest(&op, id, until, st))
-}
-
-// await completes a request once a read may run again whose answer has wire.FlagLocked.
-func await(store *shard.Store, op *wire.Op, a *wire.Answer, req shard.ReadRequest) {
-	if a.Flags&wire.FlagDue != 0 {
-		store.AwaitExpiry(op, a, req)
-	} else {
-		store.AwaitLocks(op, req)
-	}
+	st.m.Store.AwaitLocks(&op, &a, readRequest(&op, id, until, st))
 }
 
 // room returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.

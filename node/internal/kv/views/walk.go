@@ -113,7 +113,7 @@ func (s *Service) describeCopy(c *viewCopy, positions []uint32) (out []*pb.Copie
 		if !c.has(sh) {
 			continue
 		}
-		now, ok := s.cfg.Store.Summary(base.ShardID(sh.ShardId))
+		now, ok := s.cfg.Store.Status(base.ShardID(sh.ShardId))
 		if !ok {
 			continue
 		}

@@ -37,7 +37,7 @@ type Cluster struct {
 // StatusFingerprint serves as health.Watcher.Fingerprint. It covers the records in the meta shard, the cached rules, the reports and
 // broken connections. Extend it when the checks of ClusterStatus get another input.
 func (s *Cluster) StatusFingerprint() string {
-	meta, ok := s.Store.Summary(base.MetaShard)
+	meta, ok := s.Store.Status(base.MetaShard)
 	if !ok || meta.Desc == nil {
 		return ""
 	}

@@ -102,7 +102,7 @@ func (ls *Locks) OfNode(req *pb.ListLocksRequest) *pb.ListLocksResponse {
 				BatchId: batchID(p), Coordinator: uint64(p.Coordinator), Client: strings.ToValidUTF8(p.Client, "?"),
 			}, &p.Locks)
 		}
-		for _, w := range ls.Store.LockWaiters(s.Shard) {
+		for _, w := range s.Waiters {
 			add(queuedLock(&w, s.Parts), &w.Keys)
 		}
 		if len(resp.Locks) > 2*maxListedLocks {
