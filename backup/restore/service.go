@@ -48,10 +48,19 @@ const (
 	storageTimeout = 30 * time.Second
 )
 
+// ingestingStore is the part of shard.Store that a restore uses.
+type ingestingStore interface {
+	AppliedState(id base.ShardID) (shard.AppliedState, error)
+	Leader(id base.ShardID) (leader base.StoreID, term uint64, ok bool)
+	Ingest(ctx context.Context, id base.ShardID, c *wire.Ingest) error
+	DropObsoleteTables()
+	Yield(ctx context.Context, worked time.Duration)
+}
+
 // Config is what a Service needs of its node. All fields are required.
 type Config struct {
 	Node    base.StoreID
-	Store   *shard.Store
+	Store   ingestingStore
 	Engine  *engine.Engine
 	Router  *router.Router
 	Meta    placement.KV

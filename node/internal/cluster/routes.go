@@ -17,10 +17,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/members"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/shard"
 )
 
 // ShardReports is what the nodes have reported about their replicas. Its methods must not wait for the placement driver.
@@ -31,11 +31,18 @@ type ShardReports interface {
 	Shards([]*base.Descriptor) []placement.ShardState
 }
 
+// routedStore is the part of shard.Store that Routes uses.
+type routedStore interface {
+	localReplicas
+	DescriptorsFrom(key []byte, limit int, reverse bool) (out []*base.Descriptor)
+	Read(op *wire.Op, buf []byte) []byte
+}
+
 // RoutesConfig holds the dependencies of [Routes].
 type RoutesConfig struct {
 	Peers   *Peers
 	Meta    *Meta
-	Store   *shard.Store
+	Store   routedStore
 	Dir     *placement.Directory
 	Reports ShardReports      // filled only on the meta leader
 	Labels  map[string]string // of this node

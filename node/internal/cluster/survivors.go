@@ -13,7 +13,6 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/shard"
 )
 
 // While the meta shard has no quorum, its surviving replicas serve lookups from what they have applied. That is safe, because a shard
@@ -47,7 +46,7 @@ func (rt *Routes) readOwnReplica(ctx context.Context, key []byte, limit int, rev
 // appliedMeta reads the local replica of the meta shard. Of placement.KV, it has only what Directory.Lookup uses.
 type appliedMeta struct {
 	placement.KV
-	store *shard.Store
+	store routedStore
 }
 
 // Scan returns one page, which may have fewer rows than limit.

@@ -22,15 +22,19 @@ import (
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/shard"
 )
+
+// replicaCreator is the part of shard.Store that the bootstrap uses.
+type replicaCreator interface {
+	Create(d *base.Descriptor, data []engine.KV, campaign bool) error
+}
 
 // BootstrapperConfig holds the dependencies of a [Bootstrapper].
 type BootstrapperConfig struct {
 	Peers    *cluster.Peers
 	Meta     *cluster.Meta
 	Dir      *placement.Directory
-	Store    *shard.Store
+	Store    replicaCreator
 	Engine   *engine.Engine
 	Versions *LocalVersions
 	// PollInterval is how often a node without a replica of the meta shard checks whether it has received one.

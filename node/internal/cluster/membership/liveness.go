@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/transport"
 )
@@ -38,7 +37,7 @@ type Liveness struct {
 	*liveness.Monitor
 	cfg       LivenessConfig
 	wake      chan struct{}
-	store     *shard.Store
+	store     peerLister
 	transport *transport.Transport
 	// unreached holds the peers with at least probeFailures failed probes. Reachability replaces the map after each round of probes.
 	unreached atomic.Pointer[map[base.StoreID]missed]
@@ -64,7 +63,7 @@ func NewLiveness(cfg LivenessConfig) (*Liveness, error) {
 }
 
 // Attach sets the store and the transport, which are created after the Monitor. Call it before any of the three runs.
-func (l *Liveness) Attach(store *shard.Store, t *transport.Transport) {
+func (l *Liveness) Attach(store peerLister, t *transport.Transport) {
 	l.store, l.transport = store, t
 }
 

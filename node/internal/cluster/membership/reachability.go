@@ -25,7 +25,7 @@ const (
 	probeFailures = 2               // consecutive failures after which a peer counts as unreachable
 )
 
-// peerLister is the part of shard.Store that Reachability uses.
+// peerLister is the part of shard.Store that Reachability and Liveness use.
 type peerLister interface {
 	PeerStores() []base.StoreID
 }

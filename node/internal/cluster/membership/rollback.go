@@ -79,11 +79,19 @@ type RollbackDetector struct {
 	}
 }
 
+// checkedStore is the part of shard.Store that rollback detection uses.
+type checkedStore interface {
+	peerLister
+	Promises() uint64
+	KeptAside() (out []string)
+	Forget(what shard.Forgotten) (stopped bool, err error)
+}
+
 // attached holds the dependencies that exist only while the node serves.
 type attached struct {
 	ctx       context.Context // of the requests to peers
 	peers     *cluster.Peers
-	store     *shard.Store
+	store     checkedStore
 	transport *transport.Transport
 }
 
@@ -103,7 +111,7 @@ func NewRollbackDetector(cfg RollbackConfig) *RollbackDetector {
 }
 
 // Attach tells the detector that the node serves. Its requests to peers end with ctx.
-func (r *RollbackDetector) Attach(ctx context.Context, peers *cluster.Peers, store *shard.Store, t *transport.Transport) {
+func (r *RollbackDetector) Attach(ctx context.Context, peers *cluster.Peers, store checkedStore, t *transport.Transport) {
 	r.serving.Store(&attached{ctx, peers, store, t})
 }
 
@@ -427,7 +435,7 @@ func ReportForgotten(peers *cluster.Peers, on base.StoreID, f shard.Forgotten) {
 }
 
 // Forgotten implements the RPC of InternalService that ReportForgotten sends.
-func Forgotten(store *shard.Store, req *pb.ForgottenRequest) (*pb.ForgottenResponse, error) {
+func Forgotten(store checkedStore, req *pb.ForgottenRequest) (*pb.ForgottenResponse, error) {
 	stopped, err := store.Forget(shard.Forgotten{
 		Shard: base.ShardID(req.ShardId), Replica: base.ReplicaID(req.ReplicaId), Term: req.Term, Index: req.Index,
 	})

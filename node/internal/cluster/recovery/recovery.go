@@ -44,6 +44,14 @@ const (
 	marginShards, marginNodes, marginJobs = planner.Jump, 100, planner.Jump
 )
 
+// recoveredStore is the part of shard.Store that a recovery uses.
+type recoveredStore interface {
+	Inventory(ctx context.Context, after base.ShardID, limit int) []shard.Inventory
+	Create(d *base.Descriptor, data []engine.KV, campaign bool) error
+	Recover(ctx context.Context, rec shard.Recovery) error
+	RemoveReplica(ctx context.Context, id base.ShardID, replica base.ReplicaID, proof shard.Proof) error
+}
+
 // Config holds the dependencies of a [Recoverer].
 type Config struct {
 	Node   placement.Node // the HTTP address, release and labels of this node, for a recreated meta shard
@@ -52,7 +60,7 @@ type Config struct {
 	Meta   *cluster.Meta
 	Dir    *placement.Directory
 	MetaKV placement.KV
-	Store  *shard.Store
+	Store  recoveredStore
 	Engine *engine.Engine
 
 	CancelJobs func(ctx context.Context, lost []base.StoreID) error // cancels the jobs that involve the lost nodes

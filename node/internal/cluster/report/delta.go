@@ -22,12 +22,17 @@ const (
 	dropInterval = time.Second
 )
 
-// replicaSource is what reports are built from: a part of shard.Store, and Config.Contacts.
-type replicaSource interface {
+// replicaLister is the part of shard.Store that describes its replicas.
+type replicaLister interface {
 	Changed() ([]shard.Summary, []base.ShardID)
 	Summaries() []shard.Summary
 	Status(base.ShardID) (shard.Status, bool)
 	Standings(context.Context, []base.ShardID) map[base.ShardID]shard.Standing
+}
+
+// replicaSource is what reports are built from: the store, and Config.Contacts.
+type replicaSource interface {
+	replicaLister
 	Contacts() map[base.StoreID]cluster.Contact
 }
 

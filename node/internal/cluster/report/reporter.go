@@ -41,9 +41,16 @@ const (
 	confirmWithin = 200 * time.Millisecond
 )
 
+// reportedStore is the part of shard.Store that a Reporter uses.
+type reportedStore interface {
+	replicaLister
+	Census() (c shard.Census)
+	Descriptor(id base.ShardID) (*base.Descriptor, bool)
+}
+
 // Config has the dependencies of a Reporter. All fields are required.
 type Config struct {
-	Store    *shard.Store
+	Store    reportedStore
 	Peers    *cluster.Peers
 	Meta     *cluster.Meta
 	Fences   *cluster.Fences
@@ -91,7 +98,7 @@ func New(cfg Config) *Reporter {
 
 // storeSource implements replicaSource.
 type storeSource struct {
-	*shard.Store
+	replicaLister
 	contacts func() map[base.StoreID]cluster.Contact
 }
 

@@ -50,10 +50,18 @@ const (
 	maxFreezeWait = 10 * time.Second
 )
 
+// mergingStore is the part of shard.Store that a Merger uses.
+type mergingStore interface {
+	AppliedState(id base.ShardID) (shard.AppliedState, error)
+	Descriptor(id base.ShardID) (*base.Descriptor, bool)
+	Leader(id base.ShardID) (leader base.StoreID, term uint64, ok bool)
+	Thaw(ctx context.Context, id base.ShardID, merge uint64) error
+}
+
 // Merger merges shards and resolves interrupted merges. It implements shard.MergeAsker and is safe for concurrent use.
 type Merger struct {
 	Shards     *Client
-	Store      *shard.Store
+	Store      mergingStore
 	Dir        *placement.Directory
 	Background *cluster.Background // runs the calls of AskMerge
 	Tick       time.Duration       // of Raft

@@ -64,11 +64,19 @@ func (a *awaitedSet) take() map[base.ShardID]bool {
 	return shards
 }
 
+// orphanStore is the part of shard.Store that the removal of orphans uses.
+type orphanStore interface {
+	Orphans() []shard.Orphan
+	Status(id base.ShardID) (shard.Status, bool)
+	RemoveReplica(ctx context.Context, id base.ShardID, replica base.ReplicaID, proof shard.Proof) error
+	Recover(ctx context.Context, rec shard.Recovery) error
+}
+
 // Orphans deletes the local replicas that are provably no longer members of their shard, and detects lost quorums.
 type Orphans struct {
 	Shards         *Client
 	Peers          *cluster.Peers
-	Store          *shard.Store
+	Store          orphanStore
 	Meta           *cluster.Meta
 	Dir            *placement.Directory
 	ReportInterval time.Duration

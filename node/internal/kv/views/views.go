@@ -43,10 +43,17 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
+// viewedStore is the part of shard.Store that a Service uses.
+type viewedStore interface {
+	Reserve() *shard.Reservation
+	Descriptor(id base.ShardID) (*base.Descriptor, bool)
+	Status(id base.ShardID) (shard.Status, bool)
+}
+
 // Config says for which node views are served. All fields but Scans, MaxKeptBytes and Governor are required.
 type Config struct {
 	Node   base.StoreID
-	Store  *shard.Store
+	Store  viewedStore
 	Engine *engine.Engine
 	Router *router.Router
 	Seal   SealFunc

@@ -160,7 +160,7 @@ func (p *poll) answer(src source, outcome pb.WatchPiece_Outcome, why error) {
 	p.resp.Pieces = append(p.resp.Pieces, out)
 }
 
-func (p *poll) cut(store *shard.Store, pieces []*pb.WatchPiece) []source {
+func (p *poll) cut(store watchedStore, pieces []*pb.WatchPiece) []source {
 	out := make([]source, 0, len(pieces))
 	p.resp.Pieces = make([]*pb.WatchPiece, 0, len(pieces))
 	for _, piece := range pieces {

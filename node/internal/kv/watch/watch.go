@@ -35,15 +35,24 @@ import (
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/scanqueue"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/changelog"
 )
+
+// watchedStore is the part of shard.Store that a Service uses.
+type watchedStore interface {
+	Feeds(span wire.Span) (out []shard.Feed)
+	OpenHistory(span wire.Span) *changelog.History
+	FeedUsage() shard.FeedUsage
+}
 
 // Config says for which node watches are served. All fields but Scans and Governor are required.
 type Config struct {
 	Cluster base.ClusterID
 	Node    base.StoreID
-	Store   *shard.Store
+	Store   watchedStore
 	Router  *router.Router
 	Clock   clock.Clock
 	Scans   *scanqueue.Queue

@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster/recovery"
 	"github.com/shardd/shardd/node/internal/port/authz"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/shard"
 )
 
 // Cluster handles the RPCs about the cluster as a whole: its status, its version, and recovery from the loss of a quorum.
@@ -24,7 +23,7 @@ type Cluster struct {
 	Meta       *cluster.Meta
 	Roster     *control.Roster
 	Policy     *control.PolicyCache
-	Store      *shard.Store
+	Store      localReplicas
 	Authorizer *authz.Authorizer
 	Upgrader   *membership.Upgrader
 	Recoverer  *recovery.Recoverer

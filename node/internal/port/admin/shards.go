@@ -19,6 +19,12 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
+// localReplicas is the part of shard.Store that Shards and Cluster use.
+type localReplicas interface {
+	Status(id base.ShardID) (shard.Status, bool)
+	Leader(id base.ShardID) (leader base.StoreID, term uint64, ok bool)
+}
+
 // Shards handles the RPCs that list and describe shards, and act on a single shard.
 type Shards struct {
 	Dir    *placement.Directory
@@ -27,7 +33,7 @@ type Shards struct {
 	Routes *cluster.Routes
 	Ops    *shardops.Client
 	Merger *shardops.Merger
-	Store  *shard.Store
+	Store  localReplicas
 	Clock  clock.Clock
 	Logger *slog.Logger
 }
@@ -169,7 +175,7 @@ type shardInfo struct {
 	state    placement.ShardState
 }
 
-func shardInfos(page []placement.Shard, view *control.View, store *shard.Store) []shardInfo {
+func shardInfos(page []placement.Shard, view *control.View, store localReplicas) []shardInfo {
 	descs := make([]*base.Descriptor, len(page))
 	for i := range page {
 		descs[i] = page[i].Desc

@@ -24,11 +24,17 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 )
 
+// lockedStore is the part of shard.Store that Locks uses.
+type lockedStore interface {
+	Contended() (out []shard.ShardParts)
+	Leader(id base.ShardID) (leader base.StoreID, term uint64, ok bool)
+}
+
 // Locks lists the locks of transactions for `shardctl locks`. Locks remain when a quorum is lost, so listing them needs no meta
 // shard and wakes no replica. The list never has values, nor the session of a batch or the owner of a claim, because a reader
 // could use these to act for the client.
 type Locks struct {
-	Store   *shard.Store
+	Store   lockedStore
 	Batches *txn.Coordinator
 	Peers   *cluster.Peers
 	Clock   clock.Clock
