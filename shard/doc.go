@@ -54,8 +54,12 @@
 //	upkeep_requests                       removal of old request records                        rotator
 //	upkeep_space                          full disks, here and on other stores                  space
 //
-//	report_status, report_load            status, size and load of replicas                     changes
+//	report_status                         the status of replicas, and what has changed          changes
+//	report_size, report_load              the size and load of a shard
 //	report_standing                       what leaders tell about followers and refused puts
+//
+// The decisions that need nothing of a replica's insides are pure packages in internal: size and loadstats measure a shard, space
+// has the policy for full disks, and sweep schedules the removal of expired rows and request records.
 //
 // # Threads
 //

@@ -98,7 +98,7 @@ func (p *peerStores) changed() { p.changes.Add(1) }
 // hooks returns what the Monitor needs of the store.
 func (s *Store) hooks() liveness.Hooks {
 	return liveness.Hooks{
-		Disk: func() uint8 { return uint8(s.space.level()) }, OnDisk: s.OnDisk,
+		Disk: func() uint8 { return uint8(s.space.Level()) }, OnDisk: s.OnDisk,
 		WriteRate: s.admissions.ownRate.Load, OnWriteRate: s.admissions.onWriteRate,
 		OnLapse: s.onLapse, OnSupport: s.onSupport, OnReleased: s.onReleased, Leads: s.leads, Follows: s.follows,
 	}

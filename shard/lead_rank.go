@@ -17,7 +17,7 @@ func (s *Store) flawsOf(id base.StoreID) (flaws leadrank.Flaws) {
 	case !isSelf && s.cfg.MayLead != nil && !s.cfg.MayLead(id):
 		flaws = leadrank.Unhealthy // the reason is unknown
 	}
-	disk := s.space.diskOf(id)
+	disk := s.space.LevelOf(id)
 	return flaws | leadrank.Node{
 		Drained: isSelf && flaws == 0 && s.paused.Load(), LowDisk: disk == engine.SpaceLow, FullDisk: disk == engine.SpaceCritical,
 	}.Flaws()
@@ -25,7 +25,7 @@ func (s *Store) flawsOf(id base.StoreID) (flaws leadrank.Flaws) {
 
 // LeaderRank ranks a store as the leader of a shard. It leaves out the preferences of placement rules, which a store does not know.
 func (s *Store) LeaderRank(d *base.Descriptor, id base.StoreID) leadrank.Rank {
-	return leadrank.Of(s.flawsOf(id), 0, s.space.hasRoom(d))
+	return leadrank.Of(s.flawsOf(id), 0, s.space.HasRoom(d))
 }
 
 // leadsBetter reports whether another store would be a better leader of a shard than this one.
@@ -40,6 +40,6 @@ func (s *Store) hasBetterVoter(d *base.Descriptor, than base.StoreID, fit func(b
 	return slices.ContainsFunc(d.Replicas, func(rep base.ReplicaDesc) bool {
 		stays := rep.Role == base.RoleVoter || rep.Role == base.RoleIncoming
 		counts := stays && rep.Store != s.cfg.Store && (fit == nil || fit(rep.Store))
-		return counts && s.LeaderRank(d, rep.Store).Better(rank) && s.space.answers(rep.Store)
+		return counts && s.LeaderRank(d, rep.Store).Better(rank) && s.answers(rep.Store)
 	})
 }

@@ -558,7 +558,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 	rw, s := &r.worker, x.w.store
 	rw.shedWait -= int32(ticks)
 	paused := s.paused.Load()
-	if rw.transfer != nil || rw.shedWait > 0 || (!paused && s.space.level() == engine.SpaceOK) {
+	if rw.transfer != nil || rw.shedWait > 0 || (!paused && s.space.Level() == engine.SpaceOK) {
 		return
 	}
 	paced := r.shard != base.MetaShard

@@ -617,7 +617,7 @@ func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 	s := l.store
 	r := &replica{store: s, shard: st.Shard, id: st.Mark.ReplicaID, born: s.clock.Boot()}
 	r.isolation.Init((*host)(r))
-	r.load.begin(r.born)
+	r.load.Begin(r.born)
 	r.desc.Store(st.Desc)
 	r.leaseDesc.Store(st.Desc)
 	r.applied.Store(st.Applied.Index)

@@ -382,8 +382,8 @@ func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, in
 			"inconsistent",
 			m.Applied.Index, m.Applied.Term, m.RaftTerm)
 	}
-	if why := s.space.declineSnapshots.Load(); why != nil && !q.mayCatchUp(d, m.To) {
-		return nil, nil, decline(m, "space", waitSpace, "%s", *why)
+	if s.space.Level() != engine.SpaceOK && !q.mayCatchUp(d, m.To) {
+		return nil, nil, decline(m, "space", waitSpace, "the disk of the receiver is short of space")
 	}
 	own = s.replicas.byShard[m.Shard]
 	if own != nil {
@@ -676,5 +676,5 @@ func (q *installs) poll() (worked bool) {
 // elsewhere, and without it its shard is short of a replica. The snapshotter checks how much room there is.
 func (q *installs) mayCatchUp(d *base.Descriptor, to base.ReplicaID) bool {
 	rep, ok := d.Replica(to)
-	return ok && rep.Role != base.RoleLearner && q.store.space.level() != engine.SpaceCritical
+	return ok && rep.Role != base.RoleLearner && q.store.space.Level() != engine.SpaceCritical
 }

@@ -221,12 +221,12 @@ func (m *sizeMetrics) Collect(ch chan<- prometheus.Metric) {
 	}
 	var count, sum uint64
 	var full, sampled float64
-	limit := m.s.splitLimits().fullBytes()
+	limit := m.s.sizeLimit().Full()
 	for _, r := range m.s.replicas.unordered() {
 		if r.uninitialised() {
 			continue
 		}
-		size := r.size.bytes()
+		size := r.size.Bytes()
 		count++
 		sum += size
 		for _, b := range sizeBuckets {
@@ -237,7 +237,7 @@ func (m *sizeMetrics) Collect(ch chan<- prometheus.Metric) {
 		if limit > 0 && size >= limit && r.shard != base.MetaShard && r.lead.Load().leads {
 			full++
 		}
-		if r.load.sampler.Load() != nil {
+		if r.load.Sampler() != nil {
 			sampled++
 		}
 	}

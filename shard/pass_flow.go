@@ -377,7 +377,7 @@ func (c *flowControl) isNeeded(f *flow) bool {
 		}
 		for o := r.worker.flows; o != nil; o = o.next {
 			if o.peer.store == store {
-				return o.acked >= commit && !o.owes() && !o.silent && s.space.takesEntries(store)
+				return o.acked >= commit && !o.owes() && !o.silent && s.space.TakesEntries(store)
 			}
 		}
 		return false
@@ -428,7 +428,7 @@ func (c *flowControl) serveNext(p *peerWindow, queue flowQueue) int64 {
 	defer c.w.recoverFault(r)
 	ents, err := r.worker.log.Entries(f.sent+1, f.offered+1, s.cfg.MaxSizePerMsg)
 	// An error is no fault: the cache may have dropped entries whose batch this pass has not committed yet.
-	if err != nil || s.space.sparesFull(r, p.store) {
+	if err != nil || r.sparesFull(p.store) {
 		f.restart(0)
 		return 0
 	}

@@ -286,7 +286,7 @@ func TestWritesWaitForAWeakFollowerOnlyIfTheQuorumNeedsIt(t *testing.T) {
 
 		other := c.nodes[5-weak]
 		c.stop(other)
-		c.until("the other follower's support lapses", func() bool { return !leader.store.space.answers(other.id) })
+		c.until("the other follower's support lapses", func() bool { return !leader.store.answers(other.id) })
 		if write(1) > 0 {
 			t.Errorf("%s is still paced although the quorum needs it", weak)
 		}

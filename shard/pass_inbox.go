@@ -77,7 +77,7 @@ func (r *replica) refuse(m *raftwire.RaftMessage) string {
 		return "term" // raft takes it for a message of its own and checks no term; no replica ever sends one
 	case !wellFormed(&m.Msg):
 		return "entries"
-	case r.store.space.refuseEntries(r, m):
+	case r.refuseEntries(m):
 		return "disk-full"
 	}
 	d := r.desc.Load()

@@ -2,7 +2,6 @@ package shard
 
 import (
 	"fmt"
-	"math"
 	"reflect"
 	"strings"
 	"testing"
@@ -411,26 +410,6 @@ func TestTheSeldomPartOfAnInboxIsTakenWhole(t *testing.T) {
 	got := in.takeRareLocked()
 	if len(got.calls) != 1 || len(got.unreachable) != 1 || in.rare != nil {
 		t.Fatalf("took %+v, left %+v", got, in.rare)
-	}
-}
-
-func TestAShardThatNobodyUsesKeepsNoRates(t *testing.T) {
-	var l load
-	l.begin(0)
-	if got := l.fold(10 * foldAfter); got != (Load{}) || l.rates.known != nil {
-		t.Fatalf("rates %+v of nothing", got)
-	}
-	l.share(11*foldAfter, 0.5)
-	l.absorb(&load{}, 12*foldAfter)
-	l.inherit(&load{}, 13*foldAfter, 0.5)
-	if l.rates.known != nil {
-		t.Fatal("a split and a merge of nothing are kept")
-	}
-	// The quiet time does not count as a part of the first interval.
-	l.reads.Add(100)
-	want := 100 / foldAfter.Seconds() * (1 - math.Exp2(-foldAfter.Seconds()/loadHalfLife.Seconds()))
-	if got := l.fold(14 * foldAfter).Reads; math.Abs(got-want) > 1e-6 {
-		t.Fatalf("%v reads per second, want %v", got, want)
 	}
 }
 

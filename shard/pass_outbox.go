@@ -68,7 +68,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 	if len(r.worker.notices) > 0 && (m.Type == raftpb.MsgApp || m.Type == raftpb.MsgHeartbeat) {
 		o.dropNotice(r, m)
 	}
-	if len(m.Entries) > 0 && w.store.space.sparesFull(r, r.storeOf(base.ReplicaID(m.To))) {
+	if len(m.Entries) > 0 && r.sparesFull(r.storeOf(base.ReplicaID(m.To))) {
 		r.worker.restartFlow(m.To)
 		return // a full disk drops them; raft offers them again with each answer to a heartbeat
 	}

@@ -149,7 +149,7 @@ func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f foll
 			return // it is down; the lease holds, so a quorum is not
 		}
 		stamp := rw.leading.stampOf(rid)
-		all = stamp.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, stamp) || s.space.sparesFull(r, store))
+		all = stamp.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, stamp) || r.sparesFull(store))
 		if !all && trails != nil && s.admissions.isWeak(store) {
 			all, excusedSilent = true, excusedSilent || !pr.RecentActive
 			trails(pr.Match)

@@ -260,8 +260,8 @@ func (w *worker) maySkipTicks(r *replica) bool {
 	}
 	switch {
 	case r.frozen.Load() != nil || rw.freezing || rw.leading.thaw != nil || isJoint(r.desc.Load()) || rw.confEntry > r.applied.Load(),
-		s.paused.Load() || s.stalled.Load() || s.space.level() != engine.SpaceOK,
-		s.space.isStrained(r) && w.turns < rw.activeAt+wakeTicks: // only ticks renew the strain
+		s.paused.Load() || s.stalled.Load() || s.space.Level() != engine.SpaceOK,
+		r.isStrained() && w.turns < rw.activeAt+wakeTicks: // only ticks renew the strain
 		return false
 	}
 	return st.RaftState == raft.StateLeader && st.LeadTransferee == 0 && r.leaseAt(w.now) != nil

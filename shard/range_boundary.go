@@ -288,7 +288,7 @@ func (h *halt) publish(out *boundaryOutcome) {
 		if d := r.machine.Descriptor(); d != r.desc.Load() {
 			r.desc.Store(d)
 			s.peerStores.changed()
-			r.size.forget()
+			r.size.Forget()
 		}
 		s.locks.publish(r)
 		r.setFrozen(st.Freeze)

@@ -146,7 +146,7 @@ func (c *ingestCommand) run(h *halt) {
 			s.feeds.skip(c.cmd.Span.Start, c.cmd.Span.End, next.Stamp) // N1; see invalidateHistoryLocked
 			ownLocked()
 		}
-		r.size.forget()
+		r.size.Forget()
 		s.log.Info("rows ingested", "replica", r.String(), "index", next.Index, "rows", c.cmd.Rows, "bytes", c.cmd.Bytes)
 	}
 	s.lifecycle.post(h.decide)

@@ -386,8 +386,8 @@ func (s *Store) SplitKeys(ctx context.Context, shard base.ShardID, o engine.Spli
 	if err != nil {
 		return engine.Division{}, err
 	}
-	o.SizeBytes, _ = r.size.sizeNow(r, s.clock.Boot())
-	o.RequestBytes = r.size.requests.bytes()
+	o.SizeBytes, _ = r.sizeNow(s.clock.Boot())
+	o.RequestBytes = r.size.RequestBytes()
 	d := r.desc.Load()
 	out, err := s.engine.SplitKeys(ctx, d.Start, d.End, o)
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
-	"github.com/shardd/shardd/shard/internal/loadstats"
+	"github.com/shardd/shardd/shard/internal/sweep"
 )
 
 // Reading rows. Every get and page passes the replica's isolation.Gate, and reads the present rows. A read at a version is done then,
@@ -92,7 +92,7 @@ func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, boo
 // beginRead counts a read, and times it if it is sampled.
 func (r *replica) beginRead() timed {
 	r.store.changes.mark(r)
-	if !loadstats.Picked(r.load.reads.Add(1)) {
+	if !r.load.CountRead() {
 		return timed{}
 	}
 	return timed{start: r.store.clock.Boot()}
@@ -101,16 +101,16 @@ func (r *replica) beginRead() timed {
 // endRead counts a read. answer is the whole encoded answer.
 func (r *replica) endRead(t timed, op *wire.Op, answer []byte) {
 	l := &r.load
-	l.readBytes.Add(uint64(len(answer)))
+	l.CountAnswer(len(answer))
 	if t.start == 0 {
 		return
 	}
 	now := r.store.clock.Boot()
-	l.nanos.Add(uint64(now-t.start) * loadstats.SampleEvery)
-	if now-time.Duration(l.folded.Load()) >= foldAfter {
+	l.CountReadTime(now - t.start)
+	if l.UpdateDue(now) {
 		r.store.foldLoad(r, now)
 	}
-	if sm := l.sampler.Load(); sm != nil {
+	if sm := l.Sampler(); sm != nil {
 		sm.Read(op, answer, now)
 	}
 }
@@ -361,7 +361,7 @@ func (s *Store) ReadPage(op *wire.Op, buf []byte) []byte { return s.read(op, buf
 func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, more bool, next []byte, err error) {
 	for used := 0; ; {
 		for ; it.Valid(); it.Next() {
-			if p.rows == 0 || len(p.due.steps) >= expireBytes {
+			if p.rows == 0 || len(p.due.steps) >= sweep.ExpireBytes {
 				return buf, true, nil, nil
 			}
 			h := it.Header()

@@ -179,14 +179,14 @@ func TestLoggedCoversTheAppliedStateAfterARestartAndASnapshot(t *testing.T) {
 func TestARaiseIsNoWriteForLoadAndAdmission(t *testing.T) {
 	c, leader := liveShard(t, nil)
 	r := leader.store.replicas.lookup(7)
-	writes := r.load.writes.Load()
+	writes := uint64(r.load.Totals().Writes)
 	r.isolation.RaiseFloor(aheadOf(leader))
 	r.in.delay = nil // so that the next write sets the base latency
 	c.put(7, "a", "")
 	if base := r.in.delay.Base(); base > time.Second {
 		t.Errorf("the write is said to have taken %s", base)
 	}
-	if got := r.load.writes.Load() - writes; got != 1 {
+	if got := uint64(r.load.Totals().Writes) - writes; got != 1 {
 		t.Errorf("it counts as %d writes", got)
 	}
 }

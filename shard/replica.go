@@ -19,7 +19,9 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 	"github.com/shardd/shardd/shard/internal/isolation"
+	"github.com/shardd/shardd/shard/internal/loadstats"
 	"github.com/shardd/shardd/shard/internal/overlap"
+	"github.com/shardd/shardd/shard/internal/space"
 )
 
 // replica is one member of one Raft group on this store. replica_states.go describes its states. When its state on disk is replaced, for
@@ -67,10 +69,10 @@ type replica struct {
 	suspected  atomic.Bool                   // in Store.suspects.list
 	wanted     atomic.Bool                   // its worker has yet to learn that a request needs a leader
 	dataGoing  atomic.Bool                   // its data is being removed or replaced, so reads now prove nothing
-	strained   atomic.Uint32                 // second of Clock.Boot, plus 1, in which it last needed a full disk
+	strain     space.Strain                  // when it last needed a full disk
 
 	size shardSize
-	load load
+	load loadstats.Meter
 
 	isolation     isolation.Shard
 	in            inbox

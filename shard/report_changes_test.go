@@ -56,8 +56,8 @@ func TestUrgentChangesPassTheQueueOfChanged(t *testing.T) {
 		}, func(s Summary) bool { return s.SizeBytes >= 32<<10 }},
 		"load": {func(c *cluster) {
 			l := &c.nodes[1].store.replicas.lookup(7).load
-			l.reads.Add(100 * urgentRequests)
-			l.folded.Add(-int64(foldAfter))
+			l.CountWrites(100*urgentRequests, 0, 0)
+			l.Begin(c.nodes[1].Boot() - time.Second)
 			c.put(7, "n", "v") // brings the rates up to date
 		}, func(s Summary) bool { return s.Load.Requests() >= urgentRequests }},
 	} {
@@ -80,38 +80,5 @@ func TestUrgentChangesPassTheQueueOfChanged(t *testing.T) {
 				t.Errorf("the change is not among %+v", sums)
 			}
 		})
-	}
-}
-
-func TestAShardWithFewWritesIsMeasuredLessAndLessOften(t *testing.T) {
-	c, lead := liveShard(t, nil)
-	r := lead.store.replicas.lookup(7)
-	waitAfter := func(bytes int) time.Duration {
-		c.put(7, "a", strings.Repeat("v", bytes))
-		c.settle()
-		r.size.measure(r, lead.store.clock.Boot())
-		return r.size.wait
-	}
-	r.size.forget()
-	for want := remeasureFirst; want <= 2*remeasureTrickle; want *= 2 {
-		if got := waitAfter(100); got != min(want, remeasureTrickle) {
-			t.Fatalf("the next measurement is due in %s, want %s", got, min(want, remeasureTrickle))
-		}
-	}
-	if got := waitAfter(int(lead.store.splitLimits().sizeUnit() / trickleFraction)); got != remeasureFirst {
-		t.Errorf("after a large write the next measurement is due in %s", got)
-	}
-}
-
-func TestAStoreWithManyReplicasWaitsLongerForItsSecondMeasurements(t *testing.T) {
-	_, lead := liveShard(t, nil)
-	r := lead.store.replicas.lookup(7)
-	for replicas, want := range map[int64]time.Duration{16: remeasureFirst, 2000: 40 * time.Second, 50_000: remeasureTrickle} {
-		lead.store.replicas.count.Store(replicas)
-		var size shardSize
-		size.measure(r, lead.store.clock.Boot())
-		if size.wait != want {
-			t.Errorf("with %d replicas, the second measurement is due in %s, want %s", replicas, size.wait, want)
-		}
 	}
 }

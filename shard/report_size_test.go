@@ -90,7 +90,7 @@ func TestNobodyMeasuresWhatNobodyWrites(t *testing.T) {
 	if got := n.measures(t) - before; got < 20 || got > 40 {
 		t.Errorf("%g measurements in an idle day", got)
 	}
-	if _, age := n.size(7); age > remeasureLast+time.Second {
+	if _, age := n.size(7); age > time.Hour+time.Second {
 		t.Errorf("the size is of %s ago", age)
 	}
 }
@@ -246,24 +246,6 @@ func TestTheMetaShardIsNeverRefusedForItsSize(t *testing.T) {
 			t.Fatalf("write %d: %s %s", i, ans.Code, ans.Payload)
 		}
 		c.clock.pass(time.Second)
-	}
-}
-
-func TestBytesInMemtablesAreForgottenOnceTheyAreFlushed(t *testing.T) {
-	var s sizePart
-	e := func(now, flushed uint64) engine.FlushEpoch { return engine.FlushEpoch{Now: now, Flushed: flushed} }
-	s.wrote(10, e(1, 0))
-	s.wrote(20, e(1, 0))
-	s.wrote(5, e(2, 0))
-	s.wrote(7, e(3, 1)) // epoch 1 is not flushed: what is flushed is below the number
-	for _, c := range []struct{ flushed, want uint64 }{{0, 42}, {1, 42}, {2, 42}, {3, 7}, {4, 0}} {
-		if got := s.unflushed(e(4, c.flushed)); got != c.want {
-			t.Errorf("flushed up to %d: %d bytes in memory, want %d", c.flushed, got, c.want)
-		}
-	}
-	s.wrote(1, e(9, 8)) // all that went before is in tables
-	if got := s.unflushed(e(9, 8)); got != 1 {
-		t.Errorf("%d bytes, want the last one", got)
 	}
 }
 

@@ -28,13 +28,13 @@ func (s *Store) Standings(ctx context.Context, shards []base.ShardID) map[base.S
 
 // refusal returns why a leader refuses puts until disk space is freed or its shard is split, or "".
 func (s *Store) refusal(r *replica) string {
-	limit := s.splitLimits().fullBytes()
-	full, tight := limit > 0 && r.size.rows.bytes() >= limit, s.space.tight.Load()
+	limit := s.sizeLimit().Full()
+	full, tight := limit > 0 && r.size.RowBytes() >= limit, s.space.Tight()
 	if !full && !tight || r.shard == base.MetaShard || !r.lead.Load().leads || r.uninitialised() {
 		return ""
 	}
 	if tight {
-		if answer, ok := s.space.refuseGrowth(r); !ok {
+		if answer, ok := s.space.CheckGrowth(r.forSpace()); !ok {
 			return string(answer.Payload)
 		}
 	}

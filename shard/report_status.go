@@ -2,7 +2,6 @@ package shard
 
 import (
 	"cmp"
-	"container/heap"
 	"context"
 	"fmt"
 	"slices"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/shard/internal/size"
 )
 
 // Summary describes one replica in a store's report.
@@ -91,12 +91,12 @@ func (s *Store) summary(r *replica) Summary {
 		out.Lease = out.Applied >= lease.first
 	}
 	out.Asleep = r.quiesced.Load()
-	out.SizeBytes, out.SizeAge = r.size.sizeNow(r, now)
+	out.SizeBytes, out.SizeAge = r.sizeNow(now)
 	out.Load = s.foldLoad(r, now)
-	if sm := r.load.sampler.Load(); sm != nil && l.leads {
+	if sm := r.load.Sampler(); sm != nil && l.leads {
 		v := sm.Divide(out.Desc, nil, now)
 		out.HotKey, out.HotShare = v.HotKey, v.HotShare
-		if s.splitLimits().busy(out.Load) {
+		if s.splitLimits().Busy(out.Load) {
 			out.LoadSplitKey = v.Key
 		}
 	}
@@ -225,7 +225,7 @@ func SyncHealthy(e *engine.Engine) (ok bool, detail string) {
 //
 // Any other read or write changes only the size and the load, and only a little. It puts the replica into a queue, of which each
 // call examines a fixed number. So thousands of rarely used shards cost a report no more than a few hundred do. A replica stays in
-// the queue until its load has faded. If it has data, it comes back when its size has to be measured again (report_load.go).
+// the queue until its load has faded. If it has data, it comes back when its size has to be measured again (package size).
 
 const (
 	// queuedPerCall is how many replicas each call of Changed takes from the queue. With a report a second, the sizes and loads of
@@ -243,7 +243,7 @@ type changes struct {
 	queue  []*replica // oldest first
 	gone   []base.ShardID
 
-	later laterHeap // belongs to the caller of Changed
+	later size.Schedule // belongs to the caller of Changed
 }
 
 // mark has Changed look at a replica when its turn comes.
@@ -298,8 +298,8 @@ func (c *changes) markRemoved(id base.ShardID) {
 func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 	now := s.clock.Boot()
 	n := &s.changes
-	for len(n.later) > 0 && n.later[0].due <= now {
-		if r := s.replicas.lookup(heap.Pop(&n.later).(laterItem).shard); r != nil {
+	for id, ok := n.later.TakeDue(now); ok; id, ok = n.later.TakeDue(now) {
+		if r := s.replicas.lookup(id); r != nil {
 			r.size.later = false
 			n.mark(r)
 		}
@@ -313,11 +313,11 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 		sum := s.summary(r)
 		sums = append(sums, sum)
 		switch {
-		case r.load.unfolded() || !sum.isStable():
+		case r.load.Unfolded() || !sum.isStable():
 			n.mark(r)
 		case sum.SizeBytes > 0 && !r.size.later:
 			r.size.later = true
-			heap.Push(&n.later, laterItem{shard: r.shard, due: time.Duration(r.size.due.Load())})
+			n.later.Add(r.shard, r.size.DueAt())
 		}
 	}
 	slices.Sort(removed)
@@ -366,7 +366,7 @@ func (s *Store) Census() (c Census) {
 		c.Replicas++
 		if r.lead.Load().leads {
 			c.Leaders++
-			c.LeaderLoad = c.LeaderLoad.Plus(r.load.last())
+			c.LeaderLoad = c.LeaderLoad.Plus(r.load.Last())
 		}
 	}
 	return c
@@ -408,26 +408,4 @@ func (s *Store) leaseless() (n int) {
 		}
 	}
 	return n
-}
-
-// laterItem schedules the next size measurement of an idle shard. It holds no pointer to the replica, which may be removed or
-// replaced in the meantime.
-type laterItem struct {
-	shard base.ShardID
-	due   time.Duration
-}
-
-// laterHeap is a heap with the earliest item on top.
-type laterHeap []laterItem
-
-func (h laterHeap) Len() int           { return len(h) }
-func (h laterHeap) Less(i, j int) bool { return h[i].due < h[j].due }
-func (h laterHeap) Swap(i, j int)      { h[i], h[j] = h[j], h[i] }
-func (h *laterHeap) Push(x any)        { *h = append(*h, x.(laterItem)) }
-func (h *laterHeap) Pop() any {
-	last := len(*h) - 1
-	x := (*h)[last]
-	(*h)[last] = laterItem{}
-	*h = (*h)[:last]
-	return x
 }

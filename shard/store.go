@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/changelog"
 	"github.com/shardd/shardd/shard/internal/sched"
+	"github.com/shardd/shardd/shard/internal/space"
 	"github.com/shardd/shardd/shard/liveness"
 )
 
@@ -44,7 +45,7 @@ type Store struct {
 	holds      holds
 	locks      locks
 	merges     merges
-	space      space
+	space      *space.Policy
 	peerStores peerStores
 	suspects   suspects
 	sweeper    sweeper
@@ -131,7 +132,9 @@ func (s *Store) initParts() {
 		func() float64 { return float64(s.feeds.recent.HeldBytes()) })
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(s)
-	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, upkeep: cfg.Upkeep, describe: s.engine.DescribeSpace}
+	s.space = space.New(space.Config{
+		Self: cfg.Store, Leases: s.hasLeases(), Alive: s.answers, Upkeep: cfg.Upkeep, Describe: s.engine.DescribeSpace,
+	})
 	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
 	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, admissions: &s.admissions, clock: s.clock, log: s.log}
 	s.sweeper.init(cfg.Registerer)

@@ -31,7 +31,7 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 		t.Helper()
 		step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: []byte{mib}}
 		write := op(wire.OpBatch, 7, "a", string(step.Append(nil)))
-		if a, _ := leader.store.space.refuseWrite(leader.store.replicas.lookup(7), &write); a.Code != code || a.Arg != arg {
+		if a, _ := leader.store.replicas.lookup(7).refuseForSpace(&write); a.Code != code || a.Arg != arg {
 			t.Errorf("%s: %s with %d, want %s with %d", what, a.Code, a.Arg, code, arg)
 		}
 	}
@@ -42,7 +42,7 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: make([]byte, 1<<20)}
 	owed := op(wire.OpFenced, 7, "a", string(step.Append(nil)))
 	owed.Flags = wire.FlagOwed
-	if a, ok := leader.store.space.refuseWrite(leader.store.replicas.lookup(7), &owed); !ok {
+	if a, ok := leader.store.replicas.lookup(7).refuseForSpace(&owed); !ok {
 		t.Errorf("rows that are committed elsewhere get %s", a.Code)
 	}
 	setLevels(engine.SpaceOK, engine.SpaceOK)
@@ -54,7 +54,7 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	want("within the spare bytes", 6, wire.OK, 0)
 	want("beyond the rest of them", 6, wire.DiskFull, 0)
 	want("beyond all of them", 11, wire.DiskFull, wire.DiskFullForGood)
-	leader.store.space.setSpare(0)
+	leader.store.space.SetSpare(0)
 	want("without new bytes", 0, wire.OK, 0)
 }
 
@@ -72,25 +72,25 @@ func TestADeleteThatMayRecordARowTakesSpareBytes(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	leader := c.leader(7)
-	space, r := &leader.store.space, leader.store.replicas.lookup(7)
+	space, r := leader.store.space, leader.store.replicas.lookup(7)
 	want := func(what string, write wire.Op, code wire.Code) {
 		t.Helper()
-		if a, _ := space.refuseWrite(r, &write); a.Code != code {
+		if a, _ := r.refuseForSpace(&write); a.Code != code {
 			t.Errorf("%s: %s, want %s", what, a.Code, code)
 		}
 	}
-	space.setLevel(engine.SpaceLow)
-	leader.store.space.setSpare(wire.MaxReturnedValue)
+	space.SetLevel(engine.SpaceLow)
+	leader.store.space.SetSpare(wire.MaxReturnedValue)
 	withPut := recordingDelete("a")
 	withPut.Value = (&wire.Sub{Code: wire.OpPut, Key: withPut.Key}).Append(withPut.Value)
 	want("with a put", withPut, wire.DiskFull)
 	want("within the spare bytes", recordingDelete("a"), wire.OK)
 	want("beyond them", recordingDelete("a"), wire.DiskFull)
 
-	leader.store.space.setSpare(1 << 30)
+	leader.store.space.SetSpare(1 << 30)
 	for id, n := range c.nodes {
 		if n != leader {
-			space.setOther(id, engine.SpaceCritical)
+			space.SetOther(id, engine.SpaceCritical)
 		}
 	}
 	want("on the full disks of followers", recordingDelete("a"), wire.DiskFull)

@@ -157,7 +157,7 @@ func (c *logCompactor) bytesAbove(r *replica, index uint64) uint64 {
 // most half of what the disk had above its low limit.
 func (c *logCompactor) pinLimit(r *replica) uint64 {
 	s := c.w.store
-	size, _ := r.size.sizeNow(r, c.w.now)
+	size, _ := r.sizeNow(c.w.now)
 	_, free, low, _ := s.engine.Space()
 	return max(c.budget(r), min(max(s.cfg.Compaction.StoreCapBytes, pinFactor*size), free-min(low, free)))
 }

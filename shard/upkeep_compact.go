@@ -180,12 +180,12 @@ func (c *logCompactor) commitTruncations() {
 // budget returns how many bytes of log the replica may keep.
 func (c *logCompactor) budget(r *replica) uint64 {
 	cfg := &c.w.store.cfg.Compaction
-	if c.w.store.space.level() != engine.SpaceOK {
+	if c.w.store.space.Level() != engine.SpaceOK {
 		return min(cfg.FloorBytes, c.logLevel)
 	}
-	r.size.sizeNow(r, c.w.now)
+	r.sizeNow(c.w.now)
 	// Only the tables count: a few keys that are written over and over are no reason for a longer log.
-	return min(max(cfg.FloorBytes, min(r.size.tables.Load(), cfg.ShardCapBytes)*cfg.Factor), cfg.ShardCapBytes, c.logLevel)
+	return min(max(cfg.FloorBytes, min(r.size.TableBytes(), cfg.ShardCapBytes)*cfg.Factor), cfg.ShardCapBytes, c.logLevel)
 }
 
 // mayTruncate returns the highest index that may be truncated. With spare set, no member may lack a truncated entry,

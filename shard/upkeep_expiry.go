@@ -5,7 +5,6 @@ import (
 	"context"
 	"log/slog"
 	"math"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,41 +19,15 @@ import (
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
+	"github.com/shardd/shardd/shard/internal/sweep"
 )
 
 // Expiry (docs/design/expiry.md). No replica hides a row by its own clock (E1). A leader proposes to remove the rows that are
 // due, when a read meets them or the sweeper comes to them in the store's index. The store's clock, and so the time of each entry,
-// is a time that a majority of the clocks has reached (E5).
+// is a time that a majority of the clocks has reached (E5). Package sweep decides what to sweep when, and this file does it.
 
-const (
-	expireBytes      = 64 << 10 // about the most of one Expire
-	expireStepBytes  = 16       // about what it takes for a row beside the key
-	expireValueBytes = 4 << 20  // of its rows, which apply has to read
-	// sweepBytes of the index are swept together. Each round waits in line with the writers; with little in it, rows would expire
-	// faster than a busy node removes them.
-	sweepBytes = 1 << 20
-
-	// While the sweeper yields, an Expire holds yieldingExpireBytes and is followed by a pause. That ends for rows that are
-	// yieldUntilLate overdue, so that the sweeper keeps up with any rate of expiries that it could keep up with at full speed.
-	yieldingExpireBytes = expireBytes / 16
-	yieldUntilLate      = time.Second
-
-	// maxPasses run at once, enough to outlast one that waits for its timeout. If each waited for the one before, a stall of the
-	// disk would count twice for the rows that fall due during it, and a shard without a quorum would delay all others.
-	maxPasses = int(sweepTimeout/sweepInterval) + 1
-
-	sweepInterval = 100 * time.Millisecond // at least from pass to pass, so that many rows share an entry
-	sweepTimeout  = 500 * time.Millisecond // for which a pass waits for one Expire
-	sweepHorizon  = time.Minute            // how far a pass looks ahead, and how late a step of the clock is noticed
-	recheckAfter  = time.Second            // by then the leader has removed a row, and its entry here with it
-	reclaimAfter  = 10 * time.Second       // without an expiry in a range
-)
-
-func stamps(d time.Duration) uint64 { return uint64(d.Milliseconds()) * (wire.StampSecond / 1000) }
-
-func appendExpire(steps, key []byte) []byte {
-	return (&wire.Sub{Code: wire.OpDelete, Key: key}).Append(steps)
-}
+// reclaimAfter is how long a range must go without an expiry before the space of its expired rows is reclaimed.
+const reclaimAfter = 10 * time.Second
 
 // entryTime returns the timestamp for a leader's next entries, and by how much the true time may be ahead of it. A TTL that starts in
 // such an entry must be longer by that doubt. known is false until the store has heard a second clock, unless the shard has no second
@@ -94,7 +67,7 @@ func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
 	if expiry > d.now {
 		return false
 	}
-	d.steps = appendExpire(d.steps, key)
+	d.steps = sweep.AppendStep(d.steps, key)
 	return true
 }
 
@@ -177,21 +150,20 @@ func (w *sweeper) runSweeps(ctx context.Context) {
 	e := w.engine
 	var running passes
 	defer running.await(0)
-	for next, began := uint64(0), time.Now(); ctxutil.Sleep(ctx, sweepInterval-time.Since(began)); {
-		running.await(maxPasses - 1)
+	var cursor sweep.Cursor
+	for began := time.Now(); ctxutil.Sleep(ctx, sweep.Interval-time.Since(began)); {
+		running.await(sweep.MaxPasses - 1)
 		began = time.Now()
-		next = min(next, e.TakeEarliestExpiry())
-		now := w.now()
-		if next > now {
-			ctxutil.SleepOrWake(ctx, min(wire.TimeOf(next).Sub(wire.TimeOf(now)), sweepHorizon), e.ExpiryEntered())
+		entered, now := e.TakeEarliestExpiry(), w.now()
+		due, wait, ok := cursor.Take(entered, now)
+		if !ok {
+			ctxutil.SleepOrWake(ctx, wait, e.ExpiryEntered())
 			continue
 		}
-		running = append(running, w.startPass(ctx, next, now+1, running))
-		first, err := e.Expiring(engine.Expiring{Expiry: now + 1}, now+stamps(sweepHorizon), 1)
-		if next = now + stamps(sweepHorizon); !w.succeeded(ctx, err) {
-			next = now + 1
-		} else if len(first) > 0 {
-			next = first[0].Expiry
+		running = append(running, w.startPass(ctx, due.From, due.To, running))
+		ahead := sweep.Ahead(now)
+		if first, err := e.Expiring(engine.Expiring{Expiry: ahead.From}, ahead.To, 1); w.succeeded(ctx, err) {
+			cursor.Skip(ahead, first)
 		}
 	}
 }
@@ -237,15 +209,17 @@ func (w *sweeper) leave(expiry uint64) {
 func (w *sweeper) runRechecks(ctx context.Context) {
 	for !w.succeeded(ctx, w.engine.RepairExpiries(ctx)) && ctx.Err() == nil {
 	}
-	for rest := time.Duration(0); ctxutil.SleepOrWake(ctx, math.MaxInt64, w.wake) && ctxutil.Sleep(ctx, recheckAfter/2+rest); {
-		from, swept, began := w.left.Swap(math.MaxUint64), w.swept.Load(), time.Now()
-		to := min(swept, w.now()-stamps(recheckAfter))
-		oldest, err := w.pass(ctx, from, to, true)
-		if rest = min(4*time.Since(began), 10*recheckAfter); !w.succeeded(ctx, err) {
-			oldest = from
+	for took := time.Duration(0); ctxutil.SleepOrWake(ctx, math.MaxInt64, w.wake) && ctxutil.Sleep(ctx, sweep.RecheckPause(took)); {
+		began := time.Now()
+		r, rest, more := sweep.Recheck(w.left.Swap(math.MaxUint64), w.swept.Load(), w.now())
+		oldest, err := w.pass(ctx, r.From, r.To, true)
+		took = time.Since(began)
+		if !w.succeeded(ctx, err) {
+			oldest = r.From
 		}
-		if w.leave(oldest); to < swept || from >= to {
-			w.leave(max(from, to))
+		w.leave(oldest)
+		if more {
+			w.leave(rest)
 		}
 	}
 }
@@ -254,7 +228,7 @@ func (w *sweeper) runRechecks(ctx context.Context) {
 func (w *sweeper) succeeded(ctx context.Context, err error) bool {
 	if err != nil && ctx.Err() == nil {
 		w.log.Warn("cannot sweep expired rows; reads still remove the expired rows that they find", "error", err)
-		ctxutil.Sleep(ctx, sweepHorizon)
+		ctxutil.Sleep(ctx, sweep.Horizon)
 	}
 	return err == nil
 }
@@ -264,11 +238,11 @@ func (w *sweeper) pass(ctx context.Context, from, to uint64, recheck bool) (olde
 	oldest = math.MaxUint64
 	for after := (engine.Expiring{Expiry: from}); err == nil; {
 		var entries []engine.Expiring
-		if entries, err = w.engine.Expiring(after, to, sweepBytes); len(entries) == 0 {
+		if entries, err = w.engine.Expiring(after, to, sweep.RoundBytes); len(entries) == 0 {
 			break
 		}
 		oldest, after = min(oldest, entries[0].Expiry), entries[len(entries)-1]
-		err = w.sweep(ctx, w.byLeader(entries), recheck)
+		err = w.round(ctx, w.byLeader(entries), recheck)
 	}
 	return oldest, err
 }
@@ -291,9 +265,9 @@ func (w *sweeper) byLeader(entries []engine.Expiring) map[*replica][]engine.Expi
 	return out
 }
 
-// sweep has the rows removed that leaders here have, and waits for that. It has one Expire under way for each shard, and
+// round has the rows removed that leaders here have, and waits for that. It has one Expire under way for each shard, and
 // one that fails leaves its rows to the second pass.
-func (w *sweeper) sweep(ctx context.Context, groups map[*replica][]engine.Expiring, recheck bool) error {
+func (w *sweeper) round(ctx context.Context, groups map[*replica][]engine.Expiring, recheck bool) error {
 	if recheck {
 		if _, _, err := w.engine.PruneExpiring(groups[nil], math.MaxInt); err != nil {
 			return err
@@ -326,27 +300,17 @@ func (w *sweeper) sweep(ctx context.Context, groups map[*replica][]engine.Expiri
 // expireFirst proposes one Expire for the first of entries, and passes to done those that are next. Entries without a row wake no
 // shard.
 func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(rest []engine.Expiring)) error {
-	n, limit, began := 0, expireBytes, w.clock.Boot()
-	yields := w.admissions.governor.Share(governor.Expiry) < 1 && w.clock.Wall().Sub(wire.TimeOf(entries[0].Expiry)) < yieldUntilLate
-	if yields {
-		limit = yieldingExpireBytes
-	}
-	for size := 0; n < len(entries) && size < limit; n++ {
-		size += len(entries[n].Key) + expireStepBytes
-	}
-	rows, unread, err := w.engine.PruneExpiring(entries[:n], expireValueBytes)
+	began := w.clock.Boot()
+	n, yields := sweep.Portion(entries, w.admissions.governor.Share(governor.Expiry) < 1, w.clock.Wall())
+	rows, unread, err := w.engine.PruneExpiring(entries[:n], sweep.ExpireValueBytes)
 	rest := entries[n-len(unread):]
 	if err != nil || len(rows) == 0 {
 		done(rest)
 		return err
 	}
 	d, oldest := r.desc.Load(), wire.TimeOf(rows[0].Expiry)
-	op := wire.Op{Shard: d.Shard, Version: d.Epoch.Version, Key: d.Start}
-	slices.SortFunc(rows, func(a, b engine.Expiring) int { return bytes.Compare(a.Key, b.Key) }) // neighbours share their blocks
-	for _, row := range rows {
-		op.Value = appendExpire(op.Value, row.Key)
-	}
-	w.expire(op, w.clock.Boot()+sweepTimeout, func(a wire.Answer) {
+	op := wire.Op{Shard: d.Shard, Version: d.Epoch.Version, Key: d.Start, Value: sweep.Steps(rows)}
+	w.expire(op, w.clock.Boot()+sweep.Timeout, func(a wire.Answer) {
 		late := w.clock.Wall().Sub(oldest)
 		if a.Code == wire.OK {
 			w.delay.Observe(late.Seconds())

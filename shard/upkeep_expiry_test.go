@@ -23,7 +23,7 @@ func TestRowsThatAreNotDueWakeNoShard(t *testing.T) {
 	now := s.sweeper.now()
 	b := s.engine.NewBatch()
 	defer b.Close()
-	b.Put(base.UserKey([]byte("a1")), engine.ValueHeader{Version: 1, Expiry: now + stamps(time.Hour)}, nil)
+	b.Put(base.UserKey([]byte("a1")), engine.ValueHeader{Version: 1, Expiry: now + 3600*wire.StampSecond}, nil)
 	b.Put(base.UserKey([]byte("a2")), engine.ValueHeader{Version: 1, Expiry: now - 1}, nil)
 	b.Put(base.UserKey([]byte("a2")), engine.ValueHeader{Version: 2}, nil)
 	if err := s.engine.Commit(b, false); err != nil {

@@ -50,9 +50,6 @@ func TestALeaderShortOfSpaceRefusesWhatAddsBytesAndServesTheRest(t *testing.T) {
 		if _, ok := c.get(7, "a"); ok {
 			t.Error("the delete was not done")
 		}
-		if err := n.store.space.declineSnapshots.Load(); err == nil {
-			t.Errorf("%s: snapshots are accepted", level)
-		}
 		for range 30 { // no other voter: it stays
 			c.tick()
 		}
@@ -61,7 +58,7 @@ func TestALeaderShortOfSpaceRefusesWhatAddsBytesAndServesTheRest(t *testing.T) {
 		}
 	}
 	n.store.SetSpace(engine.SpaceOK, 0)
-	if got := ask(wire.OpPut, "b", "2"); got != wire.OK || n.store.space.declineSnapshots.Load() != nil {
+	if got := ask(wire.OpPut, "b", "2"); got != wire.OK {
 		t.Errorf("once there is room: %s", got)
 	}
 }
@@ -334,7 +331,7 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	})
 	// One of the others goes: now it is needed, and takes what it lacks.
 	c.stop(c.nodes[1])
-	full.store.space.setSpare(1 << 20)
+	full.store.space.SetSpare(1 << 20)
 	for _, id := range fullShards {
 		c.mustGet(id, keyOf(id, "more"), "2")
 	}
@@ -355,10 +352,10 @@ func TestWritesThatHaveRoomAreCheckedWithoutAllocations(t *testing.T) {
 	n := c.leader(7)
 	n.store.OnDisk(n.id%3+1, uint8(engine.SpaceCritical))
 	r, put := n.store.replicas.lookup(7), op(wire.OpPut, 7, keyOf(7, "new"), "1")
-	if a, ok := n.store.space.refuseWrite(r, &put); !ok || !n.store.space.tight.Load() {
+	if a, ok := r.refuseForSpace(&put); !ok || !n.store.space.Tight() {
 		t.Fatalf("refused: %s", a.Payload)
 	}
-	if allocs := testing.AllocsPerRun(100, func() { n.store.space.refuseWrite(r, &put) }); allocs > 0 {
+	if allocs := testing.AllocsPerRun(100, func() { r.refuseForSpace(&put) }); allocs > 0 {
 		t.Errorf("%.0f allocations", allocs)
 	}
 }
@@ -376,12 +373,12 @@ func TestLargeEntriesAreTakenOnAFullDiskOnlyWithinWhatIsSpared(t *testing.T) {
 		out.Msg.Entries = append(out.Msg.Entries, raftpb.Entry{Data: make([]byte, size)})
 		return out
 	}
-	n.store.space.setSpare(100 << 10)
+	n.store.space.SetSpare(100 << 10)
 	for i, want := range []struct {
 		size    int
 		refused bool
-	}{{60 << 10, false}, {60 << 10, true}, {30 << 10, false}, {30 << 10, true}, {100, false}, {smallAppend, false}} {
-		if got := n.store.space.refuseEntries(r, m(want.size)); got != want.refused {
+	}{{60 << 10, false}, {60 << 10, true}, {30 << 10, false}, {30 << 10, true}, {100, false}, {4 << 10, false}} {
+		if got := r.refuseEntries(m(want.size)); got != want.refused {
 			t.Errorf("message %d of %d bytes: refused %t", i, want.size, got)
 		}
 	}

@@ -214,7 +214,7 @@ func (g *admissions) appendSpared(spared []base.StoreID, d *base.Descriptor) []b
 	for i := range d.Replicas {
 		store := d.Replicas[i].Store
 		if g.isWeak(store) && base.HasQuorum(d, func(o base.StoreID) bool {
-			return o != store && !slices.Contains(spared, o) && g.store.space.takesEntries(o)
+			return o != store && !slices.Contains(spared, o) && g.store.space.TakesEntries(o)
 		}) {
 			spared = append(spared, store)
 		}

@@ -155,8 +155,8 @@ func TestHeldWritesGetDefiniteAnswers(t *testing.T) {
 		wire.Unavailable: func(c lockTest, n *testNode) { c.stop(n) },
 		wire.DiskFull: func(c lockTest, _ *testNode) {
 			c.each(func(n *testNode) {
-				n.store.space.setOther(n.id%3+1, engine.SpaceCritical)
-				n.store.space.setLevel(engine.SpaceCritical)
+				n.store.space.SetOther(n.id%3+1, engine.SpaceCritical)
+				n.store.space.SetLevel(engine.SpaceCritical)
 			})
 		},
 	} {

@@ -520,9 +520,9 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	}
 	s.countApplied(r, run.ents, took, now)
 	if st.Atomic.Rotations != rotations {
-		r.size.forget()
+		r.size.Forget()
 	}
-	r.size.countWritten(r, &before, &st.Stats, r.machine.TakeRequestBytes(), now)
+	r.countWritten(&before, &st.Stats, r.machine.TakeRequestBytes(), now)
 	if isVerify(&run.ents[0]) {
 		s.openVerify(r, &run.ents[0])
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/sweep"
 )
 
 // writeLow is cluster.write with low priority.
@@ -181,10 +182,10 @@ func (c *cluster) delayWrites(shard base.ShardID, key string) {
 
 func TestSweepsYieldToSlowWritesUntilTheirRowsAreOverdue(t *testing.T) {
 	const rows = 6
-	for late, entries := range map[time.Duration]uint64{0: rows / 2, yieldUntilLate: 1} {
+	for late, entries := range map[time.Duration]uint64{0: rows / 2, sweep.YieldUntilLate: 1} {
 		c, n, _ := twoLeaders(t, nil)
 		for i := range rows {
-			c.putFor(7, fmt.Sprint(strings.Repeat("a", yieldingExpireBytes/2), i), 1, time.Millisecond)
+			c.putFor(7, fmt.Sprint(strings.Repeat("a", sweep.YieldingBytes/2), i), 1, time.Millisecond)
 		}
 		c.clock.now.Add(int64(late))
 		c.delayWrites(7, "a")

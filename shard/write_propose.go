@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
+	"github.com/shardd/shardd/shard/internal/space"
 )
 
 // Writes. Write checks them against the published descriptor and leader, and queues them in the inbox. The worker makes
@@ -126,7 +127,7 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	if !r.serves(&op, req.Version) {
 		return r.mismatchOf(&op), false
 	}
-	if a, ok := s.space.refuseWrite(r, &op); !ok {
+	if a, ok := r.refuseForSpace(&op); !ok {
 		return a, false
 	}
 	if a, ok := r.refuseForSize(&op, now); !ok {
@@ -174,7 +175,7 @@ func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wi
 	in.writeBytes.Add(size)
 	s.used.queue.Add(size)
 	in.writes = append(in.writes, *req)
-	if sm := r.load.sampler.Load(); sm != nil {
+	if sm := r.load.Sampler(); sm != nil {
 		sm.Write(op, len(req.Raw), now)
 	}
 	return wire.Answer{}, true
@@ -199,25 +200,25 @@ func (s *Store) busy(limit string, ms uint64) wire.Answer {
 // proposed. The meta shard always takes writes: it cannot be split, and without it no other shard could be.
 func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (a wire.Answer, ok bool) {
 	s := r.store
-	limit := s.splitLimits().fullBytes()
-	if r.size.bytes() < limit || limit == 0 || r.shard == base.MetaShard || r.size.sizeAgainst(op) < limit || !r.lead.Load().leads {
+	limit := s.sizeLimit().Full()
+	if r.size.Bytes() < limit || limit == 0 || r.shard == base.MetaShard || r.sizeAgainst(op) < limit || !r.lead.Load().leads {
 		return a, true
 	}
-	if _, ok := s.space.upkeepOf(op); ok { // it counts as a delete
+	if _, ok := s.space.UpkeepOf(op); ok { // it counts as a delete
 		return a, true
 	}
-	if r.size.age(now) >= fullAge || !sameRange(r.size.desc.Load(), r.desc.Load()) {
-		r.size.measure(r, now)
+	if r.size.DueBeforeRefusal(r.desc.Load(), now) {
+		r.measure(now)
 	}
-	size := r.size.sizeAgainst(op)
+	size := r.sizeAgainst(op)
 	if size < limit {
 		return a, true
 	}
 	s.changes.mark(r) // so that the node reports the refusal
 	a = s.busy("shard-size", busySizeMs)
-	if !addsBytes(op) || r.size.rows.bytes() < limit {
+	if !space.AddsBytes(op) || r.size.RowBytes() < limit {
 		a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes with its records of request ids, and its limit is %d; until it is "+
-			"split or those records expire, it rejects writes that have a request id", r.shard, r.size.bytes(), limit)
+			"split or those records expire, it rejects writes that have a request id", r.shard, r.size.Bytes(), limit)
 		return a, false
 	}
 	a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes and its limit is %d; until it is split, it accepts only reads "+
