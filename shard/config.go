@@ -285,8 +285,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate reports the first field that cannot work.
-func (c *Config) Validate() error {
+// validate reports the first field that cannot work.
+func (c *Config) validate() error {
 	switch {
 	case c.Store == 0:
 		return errors.New("shard config: Store is not set")

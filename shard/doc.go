@@ -1,6 +1,9 @@
 // Package shard owns the replicas of one store and drives their Raft groups. In one pass, a worker handles the messages, ticks,
 // proposals and reads of many groups, and writes one synced batch for all of them. A separate pool applies committed entries.
 //
+// This package and those below it are parts of a Shardd node. Their API is not promised, and can change in any release. Programs
+// use package client, or package embed to run a node.
+//
 // The package declares the interfaces that it needs (Sender, Waiter) and never imports the transport, the placement driver or
 // the router. It never blocks on the network, never sends a vote or an acknowledgement that a crash could undo, and never
 // acknowledges a write before a quorum has it on disk.
@@ -12,6 +15,7 @@
 //
 //	store, config, metrics                the store, its settings, errors and metrics
 //	replica, replica_states               the state of a replica, and its invariants
+//	replica_worker                        what only its worker touches, grouped by owner
 //	replica_table                         lookup by shard and key                               replicas
 //
 //	pass_worker, pass_overlap             a worker's pass; work that continues during a sync

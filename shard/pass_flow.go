@@ -132,8 +132,8 @@ func dataBytes(ents []raftpb.Entry) (size int64) {
 }
 
 // flowTo returns the flow to a follower, or nil.
-func (rw *replicaWorker) flowTo(id uint64) *flow {
-	f := rw.flows
+func (out *outgoingState) flowTo(id uint64) *flow {
+	f := out.flows
 	for f != nil && f.to != id {
 		f = f.next
 	}
@@ -141,8 +141,8 @@ func (rw *replicaWorker) flowTo(id uint64) *flow {
 }
 
 // restartFlow is called when entries for a follower were lost, or a Raft snapshot replaces them.
-func (rw *replicaWorker) restartFlow(id uint64) {
-	if f := rw.flowTo(id); f != nil {
+func (out *outgoingState) restartFlow(id uint64) {
+	if f := out.flowTo(id); f != nil {
 		f.restart(0)
 	}
 }
@@ -158,17 +158,17 @@ func (rw *replicaWorker) flowsAreSound() bool {
 	return true
 }
 
-func (rw *replicaWorker) endFlows() {
-	for f := rw.flows; f != nil; f = f.next {
+func (out *outgoingState) endFlows() {
+	for f := out.flows; f != nil; f = f.next {
 		f.restart(0)
 	}
-	rw.flows = nil
+	out.flows = nil
 }
 
 // quiesceFlows frees the flows of a leader that quiesces, except those with entries in flight. Their follower's support has
 // lapsed, but a congested link causes that too, and still delivers the entries.
-func (rw *replicaWorker) quiesceFlows() {
-	for link := &rw.flows; *link != nil; {
+func (out *outgoingState) quiesceFlows() {
+	for link := &out.flows; *link != nil; {
 		if f := *link; f.acked < f.sent {
 			f.suspend()
 			link = &f.next
@@ -180,8 +180,8 @@ func (rw *replicaWorker) quiesceFlows() {
 }
 
 // suspendFlows suspends the flows that have waited for any response since before a time.
-func (rw *replicaWorker) suspendFlows(since time.Duration) {
-	for f := rw.flows; f != nil; f = f.next {
+func (out *outgoingState) suspendFlows(since time.Duration) {
+	for f := out.flows; f != nil; f = f.next {
 		if f.bytes > 0 && f.heard < since {
 			f.suspend()
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/admission"
 )
 
 const (

@@ -395,7 +395,7 @@ func TestAReplicaThatSleepsKeepsNoEmptyQueues(t *testing.T) {
 func TestRaftsLoggerTakesNoMemoryOfItsOwn(t *testing.T) {
 	r := &replica{}
 	var l raft.Logger
-	if n := testing.AllocsPerRun(100, func() { l = raftLogger{r} }); n != 0 || l == nil {
+	if n := testing.AllocsPerRun(100, func() { l = raftLogger{Replica: r} }); n != 0 || l == nil {
 		t.Errorf("%v allocations", n)
 	}
 }

@@ -725,7 +725,7 @@ func (w *worker) finish(r *replica) {
 		if !rw.awake() && !rw.leads {
 			rw.log.UncacheTo(rd.committed[n-1].Index) // only apply needs them, and their frames can be freed right after it
 		}
-		if rw.confs = w.handToApply(r, rd.committed); rw.confs > 0 {
+		if rw.confs = int32(w.handToApply(r, rd.committed)); rw.confs > 0 {
 			return // R2: not advanced until applied
 		}
 	}

@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"context"
 	"fmt"
 	"iter"
 	"log/slog"
@@ -20,7 +19,7 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 	"github.com/shardd/shardd/shard/internal/isolation"
 	"github.com/shardd/shardd/shard/internal/loadstats"
-	"github.com/shardd/shardd/shard/internal/overlap"
+	"github.com/shardd/shardd/shard/internal/raftlog"
 	"github.com/shardd/shardd/shard/internal/space"
 )
 
@@ -88,113 +87,6 @@ type replica struct {
 	machine *apply.Machine // apply worker only, or the step of a halt; nil if uninitialised
 
 	worker replicaWorker
-}
-
-// replicaWorker is the state of a replica that only its worker touches. The flags of neighbouring groups are adjacent,
-// so that the struct has little padding.
-type replicaWorker struct {
-	// Raft state.
-	rn            *raft.RawNode
-	log           *engine.Log
-	disk          overlap.Disk // how much of log is durable
-	term          uint64
-	keptCommit    uint64 // the commit index that is on disk or being written
-	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term
-
-	// Life cycle.
-	predecessor *replica // the replaced object, whose lease grant this one inherits; nil if none
-	life        lifeState
-
-	// Ticks and quiescence (pass_quiesce.go, pass_steady.go).
-	activity activity
-	listed   bool   // in worker.awake
-	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
-	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
-	awakeFor int32  // ticks since it was last woken, up to wakeTicks; checkQuorum starts it below 0
-	shedWait int32  // ticks until the next attempt to give the leadership away; it outlasts a leadership on purpose
-	ticks    int    // not yet given to Raft
-	activeAt uint64 // worker.turns when it last had an entry or was woken
-	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady
-	visited  uint64 // number of the pass that last picked the replica up
-
-	// The Ready in flight, and outgoing messages (pass_worker.go, pass_outbox.go).
-	ready        inflightReady
-	confs        int              // conf changes in ready that apply has not decided
-	run          *applyRun        // entries that the worker applies itself at the end of this pass
-	held         []raftpb.Message // messages that wait for a sync, in order
-	notices      []notice         // delayed commit notices
-	noticeDue    time.Duration    // when notices must be sent; may be never
-	noticeQueued bool             // in outbox.noticed
-	awaitsSync   bool
-	readyState   readyState
-	withheld     bool // committed entries wait until apply has capacity, until they are durable here, or for a view
-	stepping     bool // Raft is being stepped, so any entries that it reads from the log are for followers
-
-	// Leadership (lead_lease.go, lead_transfer.go).
-	leads    bool    // according to Raft; requests see replica.lead
-	leading  leading // state of the current leadership
-	transfer *transfer
-	asked    []transferRequest // taken from the inbox, not started
-
-	// Wake-ups and elections (lead_election.go).
-	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
-	released    releasedBy      // the last leader that gave up its lease
-	election    pendingElection // the election that it is queued for
-	retries     int16           // remaining retries of a campaign that got no response
-	retryIn     int16           // ticks until the next retry
-	deferring   int32           // ticks during which another candidate goes first
-	voteGrace   int32           // ticks that it skips as a candidate; see awaitsVotes
-	notifyIn    int32           // ticks until a leader of an earlier term is notified again
-	campaign    campaignMode
-	waking      bool // in worker.queue.wakes
-	inElections bool // in worker.queue.elections
-	nonvoter    bool // according to the applied configuration (V13)
-
-	// Requests (write_propose.go, read_index.go).
-	blocked  bool             // writes wait for uncommitted entries to commit
-	freezing bool             // writes wait for the outcome of a proposed Freeze
-	orphans  uint16           // sweeps that pending writes have waited since the leadership was lost
-	writes   []WriteRequest   // not yet proposed
-	unbound  []*proposal      // proposed in this step, before Ready
-	pending  []*proposal      // in (term, index) order
-	reads    []ReadRequest    // not yet assigned to a read index
-	indexes  []readIndex      // requested, oldest first
-	calls    []func(*replica) // taken from the inbox, not run
-	trackedEntries
-
-	// Membership and merges (life_membership.go, range_merge.go).
-	peers     []peer            // the stores of replicas, from the descriptor and from messages
-	conf      *raftpb.ConfState // Raft's configuration; replaced, never modified
-	confEntry uint64            // highest log index that may hold a conf change
-	history   confHistory
-	change    *changeRequest // waits for its checks to pass
-
-	// Lagging followers and Raft log truncation (upkeep_catchup.go, life_snapshot.go, upkeep_compact.go).
-	flows *flow // list of a leader's streams of entries (pass_flow.go)
-	followerSnapshots
-	compaction compaction
-	logSeen    uint64 // bytes of this Raft log that worker.total counts
-}
-
-// readyInFlight reports whether a Ready of the group is not advanced, or not durable.
-func (rw *replicaWorker) readyInFlight() bool { return rw.inflight() || rw.disk.Syncing() }
-
-// inflightReady is the part of a Ready that is needed until it is advanced. A whole raft.Ready is four times as large,
-// since it has room for a snapshot, which no Ready here ever has.
-type inflightReady struct {
-	hard      raftpb.HardState
-	entries   []raftpb.Entry
-	committed []raftpb.Entry
-}
-
-// asReady returns the Ready in the form that RawNode.Advance takes.
-func (u *inflightReady) asReady() raft.Ready {
-	return raft.Ready{HardState: u.hard, Entries: u.entries, CommittedEntries: u.committed}
-}
-
-type peer struct {
-	replica base.ReplicaID
-	store   base.StoreID
 }
 
 // leadership describes the leader that a replica knows. It is immutable once published.
@@ -372,7 +264,7 @@ func (r *replica) openRaft(applied uint64) (err error) {
 		CheckQuorum:               true,
 		PreVote:                   true,
 		ReadOnlyOption:            raft.ReadOnlySafe,
-		Logger:                    raftLogger{r},
+		Logger:                    raftLogger{Replica: r},
 		DisableProposalForwarding: true, // R11: stamps are the leader's
 	})
 	return err
@@ -415,33 +307,7 @@ func answerText(c wire.Code, reason string) wire.Answer {
 	return wire.Answer{Code: c, Payload: []byte(reason)}
 }
 
-// raftLogger passes raft's log lines on. Raft's Info lines report every election of every group and become debug lines
-// here. Panic and Fatal panic, so that the pass faults this one replica (R9).
-//
-// The type is a single pointer, so that an interface holds it without an allocation for each replica.
-type raftLogger struct{ r *replica }
+type raftLogger = raftlog.Logger[*replica]
 
-func (l raftLogger) printf(level slog.Level, format string, v []any) {
-	if log := l.r.store.log; log.Enabled(context.Background(), level) {
-		log.Log(context.Background(), level, "raft: "+fmt.Sprintf(format, v...), "replica", l.r.String())
-	}
-}
-
-func (l raftLogger) print(level slog.Level, v []any) {
-	if log := l.r.store.log; log.Enabled(context.Background(), level) {
-		log.Log(context.Background(), level, "raft: "+fmt.Sprint(v...), "replica", l.r.String())
-	}
-}
-
-func (l raftLogger) Debug(v ...any)                   { l.print(slog.LevelDebug, v) }
-func (l raftLogger) Debugf(format string, v ...any)   { l.printf(slog.LevelDebug, format, v) }
-func (l raftLogger) Info(v ...any)                    { l.print(slog.LevelDebug, v) }
-func (l raftLogger) Infof(format string, v ...any)    { l.printf(slog.LevelDebug, format, v) }
-func (l raftLogger) Warning(v ...any)                 { l.print(slog.LevelWarn, v) }
-func (l raftLogger) Warningf(format string, v ...any) { l.printf(slog.LevelWarn, format, v) }
-func (l raftLogger) Error(v ...any)                   { l.print(slog.LevelError, v) }
-func (l raftLogger) Errorf(format string, v ...any)   { l.printf(slog.LevelError, format, v) }
-func (l raftLogger) Fatal(v ...any)                   { panic(fmt.Sprint(v...)) }
-func (l raftLogger) Fatalf(format string, v ...any)   { panic(fmt.Sprintf(format, v...)) }
-func (l raftLogger) Panic(v ...any)                   { panic(fmt.Sprint(v...)) }
-func (l raftLogger) Panicf(format string, v ...any)   { panic(fmt.Sprintf(format, v...)) }
+// Logger implements raftlog.Replica.
+func (r *replica) Logger() *slog.Logger { return r.store.log }

@@ -37,9 +37,9 @@ func (s *lifeState) to(next lifeState) {
 	*s = next
 }
 
-func (rw *replicaWorker) parked() bool   { return rw.life&lifeParked != 0 }
-func (rw *replicaWorker) disposed() bool { return rw.life&lifeDisposed != 0 }
-func (rw *replicaWorker) retired() bool  { return rw.life&lifeRetired != 0 }
+func (l *lifeCycleState) parked() bool   { return l.life&lifeParked != 0 }
+func (l *lifeCycleState) disposed() bool { return l.life&lifeDisposed != 0 }
+func (l *lifeCycleState) retired() bool  { return l.life&lifeRetired != 0 }
 
 // activity says how much attention a replica gets from its worker (pass_quiesce.go, pass_steady.go). It means nothing once the replica is disposed.
 //
@@ -76,7 +76,7 @@ func (s *activity) to(next activity) {
 	*s = next
 }
 
-func (rw *replicaWorker) awake() bool { return rw.activity == activityAwake }
+func (t *tickState) awake() bool { return t.activity == activityAwake }
 
 // readyState is the progress of a group's Ready.
 //
@@ -104,8 +104,8 @@ func (s *readyState) to(next readyState) {
 	*s = next
 }
 
-func (rw *replicaWorker) inflight() bool { return rw.readyState != readyNone }
-func (rw *replicaWorker) synced() bool   { return rw.readyState == readySynced }
+func (p *readyProgress) inflight() bool { return p.readyState != readyNone }
+func (p *readyProgress) synced() bool   { return p.readyState == readySynced }
 
 // beginStepping precedes the steps of a visit. It checks INVARIANT(parked) and INVARIANT(inflight).
 func (r *replica) beginStepping() {

@@ -22,8 +22,8 @@ func TestIllegalStepsTripACheck(t *testing.T) {
 		"advance before a sync": func() { new(readySyncing).to(readyNone) },
 		"advance twice":         func() { new(readyNone).to(readyNone) },
 		"take a second Ready":   func() { new(readySynced).to(readySyncing) },
-		"step while parked":     (&replica{worker: replicaWorker{life: lifeParked}}).beginStepping,
-		"step during a Ready":   (&replica{worker: replicaWorker{readyState: readySyncing}}).beginStepping,
+		"step while parked":     (&replica{worker: replicaWorker{lifeCycleState: lifeCycleState{life: lifeParked}}}).beginStepping,
+		"step during a Ready":   (&replica{worker: replicaWorker{readyProgress: readyProgress{readyState: readySyncing}}}).beginStepping,
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer func() {

@@ -90,7 +90,7 @@ func controlKey(i, n int) uint64 {
 // code, or name the replica that cannot be loaded.
 func New(cfg Config) (*Store, error) {
 	cfg = cfg.withDefaults()
-	if err := cfg.Validate(); err != nil {
+	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
 	s := &Store{cfg: cfg, engine: cfg.Engine, clock: cfg.Clock, log: cfg.Logger, live: cfg.Liveness}

@@ -384,7 +384,7 @@ func (h *confHistory) truncated(to uint64) {
 	h.changes = slices.Delete(h.changes, 0, n)
 }
 
-// raftStorage presents the log to Raft. It is a single pointer, for the reason given at raftLogger.
+// raftStorage presents the log to Raft. It is a single pointer, so that an interface holds it without an allocation.
 type raftStorage struct{ r *replica }
 
 // InitialState implements raft.Storage.

@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/admission"
 )
 
 // Admission of writes (docs/design/admission.md). Sample: after each flush, and steadily while compactions are behind, the
@@ -44,6 +44,12 @@ const (
 	limitLife  = 3 * time.Second
 )
 
+// TargetSublevels is the depth of L0 at which admission control keeps a store under too much load.
+const TargetSublevels = admission.TargetSublevels
+
+// WriteLimit is the rate at which a store takes writes from each leader.
+type WriteLimit = admission.Limit
+
 // Admission says whether and why a store delays writes. Rates are in bytes per second.
 type Admission struct {
 	Off      bool // by Config.NoAdmission
@@ -53,7 +59,7 @@ type Admission struct {
 	Rate     float64 // what it takes from all leaders together; 0: no limit
 
 	// Limits are those that the leaders on this store keep to: its own, and those of other stores.
-	Limits []admission.Limit
+	Limits []WriteLimit
 	// Wait is for how long the write that was released last has waited, or 0 if that was more than a second ago.
 	Wait time.Duration
 

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/admission"
 )
 
 // fallBehind has a store's engine say that L0 is deep and that compactions get nowhere, so that it takes the least rate.

@@ -7,7 +7,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/admission"
 )
 
 // Load shedding (docs/design/admission.md#overload). Enqueue: a leader rejects a write if the shard's backlog would delay it for

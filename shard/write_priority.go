@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/admission"
 )
 
 // Priorities (docs/design/admission.md#priorities). Notice: a store sees the foreground writes that it leads, learns of those that it

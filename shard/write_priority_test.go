@@ -9,7 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/shard/admission"
+	"github.com/shardd/shardd/shard/internal/admission"
 	"github.com/shardd/shardd/shard/internal/sweep"
 )
 

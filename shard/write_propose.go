@@ -365,10 +365,10 @@ func (w *worker) propose(r *replica) {
 
 // takeEntry returns how many writes from position at on fit into one entry, at least one, and their size in bytes.
 // An entry has one priority, because stores count all of it as foreground load or none.
-func (rw *replicaWorker) takeEntry(at, limit int) (n, size int) {
-	for i := at; i < len(rw.writes); i++ {
-		l := len(rw.writes[i].Raw)
-		if n > 0 && (size+l > limit || rw.writes[i].Low != rw.writes[at].Low) {
+func (q *requestState) takeEntry(at, limit int) (n, size int) {
+	for i := at; i < len(q.writes); i++ {
+		l := len(q.writes[i].Raw)
+		if n > 0 && (size+l > limit || q.writes[i].Low != q.writes[at].Low) {
 			break
 		}
 		n, size = n+1, size+l
@@ -461,10 +461,10 @@ func (w *worker) resolve(r *replica, e *raftpb.Entry) *proposal {
 	return nil
 }
 
-func (rw *replicaWorker) popPending() {
-	n := copy(rw.pending, rw.pending[1:]) // a handful: those in flight
-	rw.pending[n] = nil
-	rw.pending = rw.pending[:n]
+func (q *requestState) popPending() {
+	n := copy(q.pending, q.pending[1:]) // a handful: those in flight
+	q.pending[n] = nil
+	q.pending = q.pending[:n]
 }
 
 // sweep answers requests that are past their deadline. It runs with the ticks, also while a Ready is in flight.

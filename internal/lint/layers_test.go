@@ -28,7 +28,6 @@ var layers = map[string]int{
 	"placement/plan":     1,
 	"placement/recovery": 1,
 
-	"shard/admission":      2,
 	"shard/apply":          2,
 	"shard/changelog":      2,
 	"shard/liveness":       2,

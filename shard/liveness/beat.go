@@ -361,7 +361,7 @@ func (p *peer) when(seq uint64) (time.Duration, bool) {
 func (m *Monitor) grantLocked(p *peer, b *body, now time.Duration) {
 	// V13. Three quarters of D, so that one body may be lost: in a one-way cut our promise ends at most that much later than
 	// what the store can count on.
-	d := min(p.stretched(min(b.promise, m.cfg.Promise)), m.Allowed())
+	d := min(p.stretched(min(b.promise, m.cfg.Promise)), m.longestAllowed())
 	if !p.hasHeard || now-p.heardUs > max(d, m.cfg.Promise)*3/4 {
 		p.urgent = true // it needs a body of ours to show
 		m.lateLocked(p, now)
@@ -464,11 +464,11 @@ func (p *peer) stretched(d time.Duration) time.Duration {
 	return d * time.Duration(max(p.stretch.factor, 1))
 }
 
-// Allowed returns the longest promise that may be given now.
-func (m *Monitor) Allowed() time.Duration { return time.Duration(m.allowed.Load()) }
+// longestAllowed returns the longest promise that may be given now.
+func (m *Monitor) longestAllowed() time.Duration { return time.Duration(m.allowed.Load()) }
 
-// Wanted returns the longest promise that some peer needs, at least Promise and at most MaxPromise.
-func (m *Monitor) Wanted() time.Duration {
+// longestWanted returns the longest promise that some peer needs, at least Promise and at most MaxPromise.
+func (m *Monitor) longestWanted() time.Duration {
 	m.mu.Lock()
 	defer m.unlock()
 	want := m.cfg.Promise
@@ -478,13 +478,13 @@ func (m *Monitor) Wanted() time.Duration {
 	return min(want, m.cfg.MaxPromise)
 }
 
-// Allow sets the longest promise that may be given from now on. It must be recorded in the store's ident before, and
+// allow sets the longest promise that may be given from now on. It must be recorded in the store's ident before, and
 // stay there until the promises of that length are over (V7).
-func (m *Monitor) Allow(d time.Duration) {
+func (m *Monitor) allow(d time.Duration) {
 	m.mu.Lock()
 	defer m.unlock()
 	m.allowed.Store(int64(min(max(d, m.cfg.Promise), m.cfg.MaxPromise)))
-	m.metrics.longest.Set(m.Allowed().Seconds())
+	m.metrics.longest.Set(m.longestAllowed().Seconds())
 }
 
 // PromiseRecord stores on disk the longest support period that a store has granted. Both calls return once it is durable.
@@ -504,20 +504,20 @@ type recordKeeper struct {
 // of earlier lives. Otherwise every later start would delay elections. Call it now and then from one goroutine.
 func (m *Monitor) KeepRecord(rec PromiseRecord) error {
 	k := &m.keeper
-	want, allowed := m.Wanted(), m.Allowed()
+	want, allowed := m.longestWanted(), m.longestAllowed()
 	switch {
 	case want > allowed:
 		if _, err := rec.RaisePromise(want); err != nil {
 			return err
 		}
-		m.Allow(want)
+		m.allow(want)
 	case want < allowed:
-		m.Allow(want)
+		m.allow(want)
 		k.settled, k.lowerAt = false, max(k.lowerAt, m.cfg.Clock.Boot()+allowed)
 	}
 	if k.settled || m.cfg.Clock.Boot() < max(k.lowerAt, m.quiet) {
 		return nil
 	}
 	k.settled = true
-	return rec.LowerPromise(m.Allowed())
+	return rec.LowerPromise(m.longestAllowed())
 }

@@ -270,7 +270,7 @@ func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1)}
 	// Rounded up: a body must never claim less than what is set.
 	m.margin = min(uint32(cfg.Margin*million+0.999), million-1)
-	m.Allow(cfg.Promise)
+	m.allow(cfg.Promise)
 	if cfg.Recorded > 0 {
 		m.quiet = cfg.Clock.Boot() + cfg.Recorded
 	}

@@ -687,8 +687,8 @@ func TestSupportThatLapsesAgainAndAgainLastsLongerUntilItHolds(t *testing.T) {
 			}
 		}
 		for _, s := range w.stores {
-			if s.mon.Allowed() != s.mon.Promise() || s.recorded != s.mon.Promise() {
-				t.Errorf("%s may promise %s, %s on record", s.id, s.mon.Allowed(), s.recorded)
+			if s.mon.longestAllowed() != s.mon.Promise() || s.recorded != s.mon.Promise() {
+				t.Errorf("%s may promise %s, %s on record", s.id, s.mon.longestAllowed(), s.recorded)
 			}
 		}
 	}
@@ -714,7 +714,7 @@ func TestOneLapseAndTheDeathOfAStoreMakeNoPromiseLonger(t *testing.T) {
 		w.run(2 * time.Second)
 	}
 	for _, s := range w.stores {
-		if got := s.mon.Wanted(); got != s.mon.Promise() {
+		if got := s.mon.longestWanted(); got != s.mon.Promise() {
 			t.Errorf("%s wants promises of %s", s.id, got)
 		}
 	}
@@ -732,7 +732,7 @@ func TestNoPromiseIsLongerThanWhatIsOnRecord(t *testing.T) {
 		w.run(time.Second)
 	}
 	left := func() time.Duration { return one.mon.Status(one.Boot())[0].Left }
-	if one.mon.Wanted() <= one.mon.Promise() {
+	if one.mon.longestWanted() <= one.mon.Promise() {
 		t.Fatal("it wants no longer promises")
 	}
 	if got := left(); got > one.recorded {

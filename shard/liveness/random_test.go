@@ -80,7 +80,7 @@ func rage(t testing.TB, seed uint64, margin float64, d time.Duration) (w *world,
 				if err := s.mon.KeepRecord(s); err != nil {
 					t.Fatal(err)
 				}
-				stretched = stretched || s.mon.Allowed() > s.mon.Promise()
+				stretched = stretched || s.mon.longestAllowed() > s.mon.Promise()
 			}
 		}
 		w.run(time.Duration(1+w.rng.Int64N(int64(2*ms))), func() {

@@ -10,19 +10,18 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/shard/admission"
 )
 
 func TestTheFindingOfAdmissionNamesWhoIsBehind(t *testing.T) {
-	own, other := admission.Limit{Store: 1, Rate: 2 << 20}, admission.Limit{Store: 3, Rate: 1 << 20}
+	own, other := shard.WriteLimit{Store: 1, Rate: 2 << 20}, shard.WriteLimit{Store: 3, Rate: 1 << 20}
 	for _, c := range []struct {
 		a    shard.Admission
 		ok   bool
 		says string
 	}{
 		{shard.Admission{Capacity: 9 << 20}, true, "writes are not limited"},
-		{shard.Admission{Pressure: 1, Rate: 6 << 20, Limits: []admission.Limit{own}}, true, "this node takes 6.0 MiB/s"},
-		{shard.Admission{Limits: []admission.Limit{own, other}, Wait: 40e6}, true, "limit writes: n3 takes 1.0 MiB/s; writes wait 40ms"},
+		{shard.Admission{Pressure: 1, Rate: 6 << 20, Limits: []shard.WriteLimit{own}}, true, "this node takes 6.0 MiB/s"},
+		{shard.Admission{Limits: []shard.WriteLimit{own, other}, Wait: 40e6}, true, "limit writes: n3 takes 1.0 MiB/s; writes wait 40ms"},
 		{shard.Admission{Rate: 6 << 20, FlushCapacity: 7 << 20}, true, "memtable flushes are behind and can handle only 7.0 MiB/s"},
 		{shard.Admission{Shedding: true}, true, "this node rejects some writes"},
 		{shard.Admission{LowRate: 2 << 20, LowBytes: 4096}, true, "get at most 2.0 MiB/s; 4 KiB of low-priority writes are waiting"},

@@ -11,7 +11,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/shard/admission"
 )
 
 // SyncLimit is how long a sync may take before the disk counts as stalled (rule L2).
@@ -84,7 +83,7 @@ func Admission(self base.StoreID, a shard.Admission) Result {
 	rate := func(r float64) string { return fmt.Sprintf("%.1f MiB/s", r/(1<<20)) }
 	b := &a.Backlog
 	backlog := fmt.Sprintf("L0 has %d sublevels (target %d), and the compaction debt is %d MiB (limit %d)",
-		b.Sublevels, admission.TargetSublevels, b.DebtBytes>>20, b.DebtLimit>>20)
+		b.Sublevels, shard.TargetSublevels, b.DebtBytes>>20, b.DebtLimit>>20)
 	var says []string
 	switch {
 	case b.Blocked != "":
