@@ -365,7 +365,8 @@ func (w *worker) retire(l *retirement) {
 	r.worker.life.to(r.worker.life | lifeRetired)
 	if r.worker.rn != nil {
 		r.worker.log.Close() // its share of the entry cache
-		r.worker.rn, r.worker.ready, r.worker.held, r.worker.sending = nil, inflightReady{}, nil, nil
+		r.worker.rn, r.worker.ready, r.worker.held = nil, inflightReady{}, nil
+		r.worker.dropSending()
 		r.worker.notices = nil
 	}
 	r.in.Lock()

@@ -83,7 +83,8 @@ func (w *worker) cleanUp(r *replica) {
 	r.dispose(wire.Failed, why, errors.New(why))
 	r.applyQueue.close(r, why)
 	r.worker.log.Close() // its share of the entry cache
-	r.worker.rn, r.worker.ready, r.worker.held, r.worker.sending = nil, inflightReady{}, nil, nil
+	r.worker.rn, r.worker.ready, r.worker.held = nil, inflightReady{}, nil
+	r.worker.dropSending()
 }
 
 // dispose ends a replica. Requests that were never proposed get code, which must be a definite one. Proposed ones get

@@ -211,7 +211,7 @@ func TestAReplicaComesBackUnderANewIDOnly(t *testing.T) {
 	if r == nil || r.id != 5 || !r.uninitialised() {
 		t.Fatalf("replica %v", r)
 	}
-	if got := lead.store.replicas.lookup(7).worker.sending; len(got) != 1 || got[0].To != 5 {
+	if got := lead.store.replicas.lookup(7).worker.sending(); len(got) != 1 || got[0].To != 5 {
 		t.Fatalf("in flight: %+v", got)
 	}
 	lead.ship.hold = false

@@ -84,6 +84,47 @@ type followerSnapshots struct {
 	reports  []snapshotReport
 }
 
+// snapshotState keeps a replica's followerSnapshots behind a pointer, because few replicas ever have any.
+type snapshotState struct {
+	snapshots *followerSnapshots // nil: none since the replica last quiesced
+}
+
+// ownSnapshots returns the followerSnapshots, to change them.
+func (s *snapshotState) ownSnapshots() *followerSnapshots {
+	if s.snapshots == nil {
+		s.snapshots = &followerSnapshots{}
+	}
+	return s.snapshots
+}
+
+func (s *snapshotState) sending() []sendingSnapshot {
+	if s.snapshots == nil {
+		return nil
+	}
+	return s.snapshots.sending
+}
+
+func (s *snapshotState) catching() []catchUp {
+	if s.snapshots == nil {
+		return nil
+	}
+	return s.snapshots.catching
+}
+
+func (s *snapshotState) reports() []snapshotReport {
+	if s.snapshots == nil {
+		return nil
+	}
+	return s.snapshots.reports
+}
+
+// dropSending forgets the snapshots in flight.
+func (s *snapshotState) dropSending() {
+	if s.snapshots != nil {
+		s.snapshots.sending = nil
+	}
+}
+
 // maxSnapshotWait is the longest time for which a receiver can hold back the next attempt.
 const maxSnapshotWait = time.Minute
 

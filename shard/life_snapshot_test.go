@@ -64,7 +64,7 @@ func TestEverySnapshotEndsInOneReport(t *testing.T) {
 	lead := c.leader(7)
 	lead.ship.hold = true
 	c.changed(7, ReplicaChange{Op: AddLearner, Store: 4})
-	w := func() replicaWorker { return lead.store.replicas.lookup(7).worker }
+	w := func() *replicaWorker { return &lead.store.replicas.lookup(7).worker }
 	wanted := func() { c.until("a snapshot is wanted", func() bool { return len(lead.ship.waiting()) == 1 }) }
 	end := func(err error) SnapshotRequest {
 		t.Helper()
@@ -73,7 +73,7 @@ func TestEverySnapshotEndsInOneReport(t *testing.T) {
 		if req.Shard != 7 || req.To != 4 || req.ToStore != 4 || req.Index == 0 || req.Recovery {
 			t.Fatalf("request %+v", req)
 		}
-		if s := w().sending; len(s) != 1 || s[0].To != 4 || s[0].Index != req.Index || s[0].Started == 0 {
+		if s := w().sending(); len(s) != 1 || s[0].To != 4 || s[0].Index != req.Index || s[0].Started == 0 {
 			t.Fatalf("in flight %+v", s)
 		}
 		lead.ship.mu.Lock()
@@ -81,8 +81,8 @@ func TestEverySnapshotEndsInOneReport(t *testing.T) {
 		lead.ship.mu.Unlock()
 		req.Done(err)
 		c.settle()
-		if len(w().sending) != 0 {
-			t.Fatalf("still in flight: %+v", w().sending)
+		if len(w().sending()) != 0 {
+			t.Fatalf("still in flight: %+v", w().sending())
 		}
 		return req
 	}
@@ -111,14 +111,14 @@ func TestEverySnapshotEndsInOneReport(t *testing.T) {
 	wanted()
 	req.Done(nil) // a second end of an old one is for nobody
 	c.settle()
-	if len(w().sending) != 1 {
-		t.Fatalf("in flight: %+v", w().sending)
+	if len(w().sending()) != 1 {
+		t.Fatalf("in flight: %+v", w().sending())
 	}
 	lead.ship.hold = false
 	c.initialised(7, 4)
 	c.until("fed from the log", func() bool { return follower(lead, 7, 4).State == tracker.StateReplicate })
-	if len(w().sending)+len(w().reports) > 0 {
-		t.Fatalf("left: %+v %+v", w().sending, w().reports)
+	if len(w().sending())+len(w().reports()) > 0 {
+		t.Fatalf("left: %+v %+v", w().sending(), w().reports())
 	}
 	// Without a sender raft is told that there are none.
 	lead.store.cfg.Snapshots = nil
@@ -162,8 +162,8 @@ func TestALeaderThatChangesWhileASnapshotTravelsHarmsNothing(t *testing.T) {
 		req.Done(outcome)
 		c.net.HealAll()
 		c.ticks(20)
-		if w := old.store.replicas.lookup(7).worker; len(w.sending)+len(w.reports) > 0 {
-			t.Fatalf("left at the old leader: %+v %+v", w.sending, w.reports)
+		if w := old.store.replicas.lookup(7).worker; len(w.sending())+len(w.reports()) > 0 {
+			t.Fatalf("left at the old leader: %+v %+v", w.sending(), w.reports())
 		}
 		old.ship.mu.Lock()
 		old.ship.queue = nil
@@ -202,8 +202,8 @@ func TestALeadershipThatComesBackFindsItsSnapshotInFlight(t *testing.T) {
 	c.until("a new term and a second MsgSnap", func() bool {
 		return r.lead.Load().leads && r.lead.Load().term > term && follower(lead, 7, 2).State == tracker.StateSnapshot
 	})
-	if got := lead.ship.waiting(); len(got) != 1 || len(r.worker.sending) != 1 {
-		t.Fatalf("%d requests, in flight %+v", len(got), r.worker.sending)
+	if got := lead.ship.waiting(); len(got) != 1 || len(r.worker.sending()) != 1 {
+		t.Fatalf("%d requests, in flight %+v", len(got), r.worker.sending())
 	}
 	// It carries the old term, which the learner has left: declined, reported in the new term, sent again.
 	lead.ship.hold = false

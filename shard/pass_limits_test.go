@@ -373,13 +373,13 @@ func TestAReplicaThatSleepsKeepsNoEmptyQueues(t *testing.T) {
 	rw.held, rw.notices = make([]raftpb.Message, 0, 1), make([]notice, 0, 1)
 	rw.writes, rw.reads = make([]WriteRequest, 0, 1), make([]ReadRequest, 0, 1)
 	rw.unbound, rw.pending, rw.tracked = make([]*proposal, 0, 1), make([]*proposal, 0, 1), make([]*tracked, 0, 1)
-	rw.indexes, rw.sending, rw.reports = make([]readIndex, 0, 1), make([]sendingSnapshot, 0, 1), make([]snapshotReport, 0, 1)
+	rw.indexes, rw.snapshots = make([]readIndex, 0, 1), &followerSnapshots{}
 	rw.calls, rw.asked = make([]func(*replica), 0, 1), make([]transferRequest, 0, 1)
 	r.releaseBuffers()
 	for i, kept := range []bool{
 		in.msgs != nil, in.writes != nil, in.reads != nil, r.applyQueue.tasks != nil, rw.held != nil, rw.notices != nil,
 		rw.writes != nil, rw.reads != nil, rw.unbound != nil, rw.pending != nil, rw.tracked != nil, rw.indexes != nil,
-		rw.sending != nil, rw.reports != nil, rw.calls != nil, rw.asked != nil,
+		rw.snapshots != nil, rw.calls != nil, rw.asked != nil,
 	} {
 		if kept {
 			t.Errorf("queue %d is kept", i)

@@ -59,7 +59,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 	w := o.w
 	if m.Type == raftpb.MsgSnap {
 		r.worker.restartFlow(m.To)
-		r.worker.sendSnapshot(r, m, w.now)
+		r.worker.ownSnapshots().sendSnapshot(r, m, w.now)
 		return
 	}
 	if !raftwire.Sendable(m.Type) {

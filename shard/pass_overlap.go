@@ -25,7 +25,7 @@ func (w *worker) stepDuringSync(r *replica) {
 		return
 	}
 	in.Lock()
-	waits := in.rare != nil || in.campaign || rw.campaign != noCampaign || rw.ticks > 0 || len(rw.reports) > 0
+	waits := in.rare != nil || in.campaign || rw.campaign != noCampaign || rw.ticks > 0 || len(rw.reports()) > 0
 	mayWrite := !w.gathering && !waits
 	n := 0
 	for ; n < len(in.msgs); n++ {

@@ -84,7 +84,7 @@ func (r *replica) releaseBuffers() {
 	rw.held, rw.notices = nilIfEmpty(rw.held), nilIfEmpty(rw.notices)
 	// mayQuiesce has seen that these are empty.
 	rw.writes, rw.unbound, rw.pending, rw.tracked, rw.asked, rw.calls = nil, nil, nil, nil, nil, nil
-	rw.reads, rw.indexes, rw.sending, rw.catching, rw.reports = nil, nil, nil, nil, nil
+	rw.reads, rw.indexes, rw.snapshots = nil, nil, nil
 	rw.quiesceFlows()
 }
 
@@ -113,7 +113,7 @@ func (w *worker) mayQuiesce(r *replica) bool {
 	rw := &r.worker
 	st := rw.rn.BasicStatus()
 	switch {
-	case rw.ticks > 0 || rw.readyInFlight() || rw.awaitsSync || rw.withheld || r.hasRequests() || len(rw.sending) > 0,
+	case rw.ticks > 0 || rw.readyInFlight() || rw.awaitsSync || rw.withheld || r.hasRequests() || len(rw.sending()) > 0,
 		r.applyQueue.bytes.Load() > 0 || st.Applied < st.Commit || rw.rn.HasReady(),
 		w.turns-rw.activeAt < longLogTicks && w.logs.isLong(r):
 		return false

@@ -238,12 +238,12 @@ func (w *worker) hasNoOtherWork(r *replica) bool {
 		rw.confs > 0 || rw.campaign != noCampaign || rw.transfer != nil || rw.change != nil:
 		return false
 	}
-	for _, s := range rw.sending {
+	for _, s := range rw.sending() {
 		if s.queued == nil || !s.queued.Load() || !w.store.admissions.isWeak(r.storeOf(s.To)) {
 			return false
 		}
 	}
-	return len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.catching)+len(rw.reports) == 0
+	return len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.catching())+len(rw.reports()) == 0
 }
 
 // maySkipTicks reports whether a replica does nothing but replicate writes, in a group that a lease keeps together.

@@ -493,10 +493,10 @@ func (w *worker) step(r *replica) {
 		rn.ReportUnreachable(uint64(id))
 	}
 	if len(seldom.sent) > 0 {
-		r.worker.takeSent(r, seldom.sent, w.now)
+		r.worker.ownSnapshots().takeSent(r, seldom.sent, w.now)
 	}
-	if len(r.worker.reports) > 0 {
-		r.worker.reportSnapshots(r, r.worker.ticks)
+	if len(r.worker.reports()) > 0 {
+		r.worker.ownSnapshots().reportSnapshots(r, r.worker.ticks)
 	}
 	if r.worker.ticks > 0 {
 		r.worker.awakeFor = min(r.worker.awakeFor+int32(r.worker.ticks), wakeTicks)

@@ -14,17 +14,17 @@ import (
 // replicaWorker is the state of a replica that only its worker touches. It is grouped by the files that own it. Other files read a
 // group freely, but should change it through its owner.
 type replicaWorker struct {
-	raftState         // pass_worker.go
-	readyProgress     // pass_worker.go
-	outgoingState     // pass_outbox.go, pass_flow.go
-	tickState         // pass_quiesce.go, pass_steady.go
-	requestState      // write_propose.go, read_index.go
-	leaderState       // lead_lease.go, lead_transfer.go
-	electionState     // lead_election.go
-	lifeCycleState    // life_cycle.go
-	memberState       // life_membership.go
-	followerSnapshots // life_snapshot.go, upkeep_catchup.go
-	truncationState   // upkeep_compact.go
+	raftState       // pass_worker.go
+	readyProgress   // pass_worker.go
+	outgoingState   // pass_outbox.go, pass_flow.go
+	tickState       // pass_quiesce.go, pass_steady.go
+	requestState    // write_propose.go, read_index.go
+	leaderState     // lead_lease.go, lead_transfer.go
+	electionState   // lead_election.go
+	lifeCycleState  // life_cycle.go
+	memberState     // life_membership.go
+	snapshotState   // life_snapshot.go, upkeep_catchup.go
+	truncationState // upkeep_compact.go
 }
 
 // readyInFlight reports whether a Ready of the group is not advanced, or not durable.

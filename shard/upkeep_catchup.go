@@ -56,14 +56,18 @@ func (f *followerSnapshots) endCatchUp(to base.ReplicaID) {
 
 // overtaken reports whether a message is an acknowledgement that a follower sent before it installed its snapshot. On a congested
 // link, that arrives seconds later. Raft would go back to its index, and ask for another snapshot.
-func (f *followerSnapshots) overtaken(m *raftpb.Message) bool {
-	return m.Type == raftpb.MsgAppResp && !m.Reject && slices.ContainsFunc(f.catching, func(c catchUp) bool {
+func (s *snapshotState) overtaken(m *raftpb.Message) bool {
+	return m.Type == raftpb.MsgAppResp && !m.Reject && slices.ContainsFunc(s.catching(), func(c catchUp) bool {
 		return uint64(c.to) == m.From && m.Index < c.has
 	})
 }
 
 // pinned returns the lowest index above which a snapshot or a follower that catches up needs the log.
-func (f *followerSnapshots) pinned() (index uint64, ok bool) {
+func (s *snapshotState) pinned() (index uint64, ok bool) {
+	f := s.snapshots
+	if f == nil {
+		return 0, false
+	}
 	pin := func(at uint64) {
 		if !ok || at < index {
 			index, ok = at, true
@@ -82,9 +86,12 @@ func (f *followerSnapshots) pinned() (index uint64, ok bool) {
 
 // movePins advances the pins of a replica's log, and releases those that are no longer needed or worth their space.
 func (c *logCompactor) movePins(r *replica) {
-	rw, now, timeout := &r.worker, c.w.now, c.w.store.cfg.Compaction.PinTimeout
-	for i := range rw.sending {
-		s := &rw.sending[i]
+	sent, now, timeout := r.worker.snapshots, c.w.now, c.w.store.cfg.Compaction.PinTimeout
+	if sent == nil {
+		return
+	}
+	for i := range sent.sending {
+		s := &sent.sending[i]
 		applied := r.applied.Load() // before the flag: a view that is opened afterwards has at least this index
 		switch {
 		case s.queued != nil && s.queued.Load():
@@ -100,13 +107,13 @@ func (c *logCompactor) movePins(r *replica) {
 				"snapshot-send-limit, snapshot-receive-limit or log-store-cap")
 		}
 	}
-	kept := rw.catching[:0]
-	for _, f := range rw.catching {
+	kept := sent.catching[:0]
+	for _, f := range sent.catching {
 		if c.followCatchUp(r, &f) {
 			kept = append(kept, f)
 		}
 	}
-	rw.catching = kept
+	sent.catching = kept
 }
 
 // followCatchUp takes note of a follower's progress, and reports whether it still needs and deserves its pin.

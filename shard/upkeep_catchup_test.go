@@ -105,7 +105,7 @@ func (c *catchUpTest) wantCaughtUp() {
 func TestTheLogIsKeptWhileAFollowerGainsAfterItsSnapshot(t *testing.T) {
 	c := newCatchUpTest(t)
 	c.snapshot(func() {
-		c.lead.store.replicas.lookup(7).worker.sending[0].Started -= 24 * time.Hour // as for a very large shard
+		c.lead.store.replicas.lookup(7).worker.sending()[0].Started -= 24 * time.Hour // as for a very large shard
 		c.overBudget()
 	})
 	for range catchUpSlack + 10 {

@@ -78,7 +78,7 @@ func (c *logCompactor) compact(r *replica, ticks int) (done bool) {
 	rw := &r.worker
 	rw.compaction.follow(rw.leads, rw.term, ticks)
 	rw.compaction.age(r.applied.Load(), ticks, c.w.store.cfg.ElectionTick)
-	if len(rw.sending)+len(rw.catching) > 0 {
+	if len(rw.sending())+len(rw.catching()) > 0 {
 		c.movePins(r)
 	}
 	first, to, at := c.cut(r)

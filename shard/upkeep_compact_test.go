@@ -282,7 +282,7 @@ func TestASnapshotInFlightPinsTheLogUntilItsTimeOut(t *testing.T) {
 	r := n.store.replicas.lookup(7)
 	pin := r.applied.Load()
 	n.store.call(r, func(r *replica) {
-		r.worker.sending = append(r.worker.sending, sendingSnapshot{To: 9, Index: pin, Started: c.clock.Boot()})
+		r.worker.ownSnapshots().sending = append(r.worker.sending(), sendingSnapshot{To: 9, Index: pin, Started: c.clock.Boot()})
 	})
 	start := c.clock.Boot()
 	for c.clock.Boot()-start < 4*time.Second {
