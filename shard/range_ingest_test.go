@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
@@ -91,17 +92,19 @@ func TestAnIngestionIsRefusedUnlessItsSpanIsVacant(t *testing.T) {
 		},
 	} {
 		t.Run(reason, func(t *testing.T) {
-			c := newIngestTest(t, 1, 2, 3)
-			meanwhile(c)
-			if err := c.ingest(c.cmd); !strings.Contains(fmt.Sprint(err), reason) {
-				t.Fatal(err)
-			}
-			c.put(lockedShard, "b", "after")
-			c.everywhere(lockedShard, "b", "after")
-			c.each(func(n *testNode) {
-				if _, ok := c.local(n, lockedShard, "m1"); ok {
-					t.Errorf("%s has the rows", n.id)
+			synctest.Test(t, func(t *testing.T) {
+				c := newIngestTest(t, 1, 2, 3)
+				meanwhile(c)
+				if err := c.ingest(c.cmd); !strings.Contains(fmt.Sprint(err), reason) {
+					t.Fatal(err)
 				}
+				c.put(lockedShard, "b", "after")
+				c.everywhere(lockedShard, "b", "after")
+				c.each(func(n *testNode) {
+					if _, ok := c.local(n, lockedShard, "m1"); ok {
+						t.Errorf("%s has the rows", n.id)
+					}
+				})
 			})
 		})
 	}

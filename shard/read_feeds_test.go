@@ -2,25 +2,28 @@ package shard
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
 func TestAMarkStaysBelowAPreparedPart(t *testing.T) {
-	c := newLockTest(t, nil)
-	wantMark := func(key string, want uint64) {
-		t.Helper()
-		p, err := c.leader(lockedShard).store.Feeds(wire.SpanOf(base.UserKey([]byte(key))))[0].Position()
-		if err != nil || p.Mark != want {
-			t.Fatalf("%q is at %+v (%v), want mark %d", key, p, err, want)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		wantMark := func(key string, want uint64) {
+			t.Helper()
+			p, err := c.leader(lockedShard).store.Feeds(wire.SpanOf(base.UserKey([]byte(key))))[0].Position()
+			if err != nil || p.Mark != want {
+				t.Fatalf("%q is at %+v (%v), want mark %d", key, p, err, want)
+			}
 		}
-	}
-	prepared := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg
-	wantMark("c", c.put(lockedShard, "c", "later").Arg)
-	wantMark("b", prepared-1)
-	c.want(c.send(resolveTry(1, prepared)), wire.OK)
-	wantMark("b", c.put(lockedShard, "c", "last").Arg)
+		prepared := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg
+		wantMark("c", c.put(lockedShard, "c", "later").Arg)
+		wantMark("b", prepared-1)
+		c.want(c.send(resolveTry(1, prepared)), wire.OK)
+		wantMark("b", c.put(lockedShard, "c", "last").Arg)
+	})
 }
 
 func TestASnapshotRaisesTheFloorOfAHistory(t *testing.T) {

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -129,26 +130,28 @@ func TestLoggedCoversWritesWhoseVersionsComeFromElsewhere(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newLockTest(t, nil)
-			leader := c.leader(lockedShard)
-			version := aheadOf(leader)
-			o := write(c, version)
-			c.holdMessages(leader) // the followers log the entry, but it does not commit
-			c.send(o)
-			c.send(op(wire.OpPut, lockedShard, "c", "")) // or the Resolve would wait for one
-			c.settle()
-			c.each(func(n *testNode) {
-				before := n.logged()
-				if n != leader {
-					c.crash(n, 0)
-					c.start(n)
-				}
-				if applied := n.store.replicas.lookup(lockedShard).appliedState().Stamp; applied >= version {
-					t.Fatalf("%s has applied the write", n.id)
-				}
-				if min(before, n.logged()) < version {
-					t.Errorf("%s has logged up to %d, and %d after a restart, want %d", n.id, before, n.logged(), version)
-				}
+			synctest.Test(t, func(t *testing.T) {
+				c := newLockTest(t, nil)
+				leader := c.leader(lockedShard)
+				version := aheadOf(leader)
+				o := write(c, version)
+				c.holdMessages(leader) // the followers log the entry, but it does not commit
+				c.send(o)
+				c.send(op(wire.OpPut, lockedShard, "c", "")) // or the Resolve would wait for one
+				c.settle()
+				c.each(func(n *testNode) {
+					before := n.logged()
+					if n != leader {
+						c.crash(n, 0)
+						c.start(n)
+					}
+					if applied := n.store.replicas.lookup(lockedShard).appliedState().Stamp; applied >= version {
+						t.Fatalf("%s has applied the write", n.id)
+					}
+					if min(before, n.logged()) < version {
+						t.Errorf("%s has logged up to %d, and %d after a restart, want %d", n.id, before, n.logged(), version)
+					}
+				})
 			})
 		})
 	}
@@ -192,11 +195,13 @@ func TestARaiseIsNoWriteForLoadAndAdmission(t *testing.T) {
 }
 
 func TestOnlyAnIntentChoosesItsVersion(t *testing.T) {
-	c := newLockTest(t, nil)
-	batch, raise := op(wire.OpBatch, lockedShard, "b", string(putSteps("b"))), op(wire.OpRaise, lockedShard, "b", "")
-	batch.Flags, batch.Arg, raise.Arg = wire.FlagFixedVersion, 1, 1
-	c.want(c.send(batch), wire.Invalid)
-	c.want(c.send(raise), wire.Invalid)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		batch, raise := op(wire.OpBatch, lockedShard, "b", string(putSteps("b"))), op(wire.OpRaise, lockedShard, "b", "")
+		batch.Flags, batch.Arg, raise.Arg = wire.FlagFixedVersion, 1, 1
+		c.want(c.send(batch), wire.Invalid)
+		c.want(c.send(raise), wire.Invalid)
+	})
 }
 
 func TestTheGateAllocatesNothingForAPlainGet(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -39,37 +40,49 @@ func (n *testNode) size(shard base.ShardID) (bytes uint64, age time.Duration) {
 	return 0, 0
 }
 
+// putBetweenFlushes is put for a cluster of one store in virtual time. No flush ends during the put, and none runs afterwards. A
+// measurement counts a memtable twice if its flush ends just then, and a flush that is late moves the ends of later memtables.
+func (c *cluster) putBetweenFlushes(shard base.ShardID, key, value string) {
+	c.t.Helper()
+	defer synctest.Wait()
+	release := c.nodes[1].fs.HoldTableSyncs()
+	defer release()
+	c.put(shard, key, value)
+}
+
 func TestTheSizeFollowsWritesInMemtablesAndTables(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	c := newCluster(t, 1, nil)
-	c.create(desc(7, "", "m", 1))
-	c.create(desc(8, "m", "", 1))
-	n := c.nodes[1]
-	if got, _ := n.size(7); got != 0 {
-		t.Fatalf("a new shard has %d bytes", got)
-	}
-	const one = 16 << 10
-	var want uint64
-	for i := range 800 { // 12.5 MiB, through several memtables of 4 MiB
-		c.put(7, fmt.Sprintf("a%05d", i), incompressible(one, i))
-		want += one
-		if i%50 == 0 {
-			if got, _ := n.size(7); got < want*9/10 || got > want*13/10 {
-				t.Fatalf("%d bytes written, the size is %d", want, got)
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 1, nil)
+		c.create(desc(7, "", "m", 1))
+		c.create(desc(8, "m", "", 1))
+		n := c.nodes[1]
+		if got, _ := n.size(7); got != 0 {
+			t.Fatalf("a new shard has %d bytes", got)
+		}
+		const one = 16 << 10
+		var want uint64
+		for i := range 800 { // 12.5 MiB, through several memtables of 4 MiB
+			c.putBetweenFlushes(7, fmt.Sprintf("a%05d", i), incompressible(one, i))
+			want += one
+			if i%50 == 0 {
+				if got, _ := n.size(7); got < want*9/10 || got > want*13/10 {
+					t.Fatalf("%d bytes written, the size is %d", want, got)
+				}
 			}
 		}
-	}
-	if e := n.eng.FlushEpoch(); e.Flushed == 0 {
-		t.Fatal("nothing was flushed: the test says nothing about tables")
-	}
-	if got := n.measures(t); got < 3 || got > 100 {
-		t.Errorf("measured %g times for 800 writes", got)
-	}
-	if got, _ := n.size(8); got > 64<<10 { // a block at the border
-		t.Errorf("the neighbour has %d bytes", got)
-	}
+		if e := n.eng.FlushEpoch(); e.Flushed == 0 {
+			t.Fatal("nothing was flushed: the test says nothing about tables")
+		}
+		if got := n.measures(t); got < 3 || got > 100 {
+			t.Errorf("measured %g times for 800 writes", got)
+		}
+		if got, _ := n.size(8); got > 64<<10 { // a block at the border
+			t.Errorf("the neighbour has %d bytes", got)
+		}
+	})
 }
 
 func TestNobodyMeasuresWhatNobodyWrites(t *testing.T) {
@@ -99,54 +112,57 @@ func TestAfterARangeDeletionTheSizeShrinks(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	c := newCluster(t, 1, nil)
-	c.create(desc(7, "", "m", 1))
-	c.create(desc(8, "m", "", 1))
-	n := c.nodes[1]
-	for i := range 600 {
-		c.put(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
-	}
-	full, _ := n.size(7)
-	if full < 8<<20 {
-		t.Fatalf("%d bytes", full)
-	}
-	a := newAnswers(t)
-	c.write(n, op(wire.OpDeleteRange, 7, "a", string(base.UserKey([]byte("b")))), a, 0)
-	c.until("the deletion", func() bool { return a.missing() == 0 })
-	// The engine would drop the rows by itself, but on the real clock.
-	n.eng.StartReclaim()
-	for n.eng.ReclaimStatus().Step != engine.ReclaimDone {
-		time.Sleep(time.Millisecond)
-	}
-	c.clock.pass(time.Minute)
-	if got, _ := n.size(7); got >= full/10 {
-		t.Errorf("%d bytes of %d after a reclaim, which has ended with %v", got, full, n.eng.ReclaimStatus().Err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 1, nil)
+		c.create(desc(7, "", "m", 1))
+		c.create(desc(8, "m", "", 1))
+		n := c.nodes[1]
+		for i := range 600 {
+			c.putBetweenFlushes(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
+		}
+		full, _ := n.size(7)
+		if full < 8<<20 {
+			t.Fatalf("%d bytes", full)
+		}
+		a := newAnswers(t)
+		c.write(n, op(wire.OpDeleteRange, 7, "a", string(base.UserKey([]byte("b")))), a, 0)
+		c.until("the deletion", func() bool { return a.missing() == 0 })
+		// The engine would drop the rows by itself, but much later.
+		n.eng.StartReclaim()
+		for n.eng.ReclaimStatus().Step != engine.ReclaimDone {
+			time.Sleep(time.Millisecond)
+		}
+		c.clock.pass(time.Minute)
+		if got, _ := n.size(7); got >= full/10 {
+			t.Errorf("%d bytes of %d after a reclaim, which has ended with %v", got, full, n.eng.ReclaimStatus().Err)
+		}
+	})
 }
 
 func TestAnotherRangeIsMeasuredAtOnce(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	c := newCluster(t, 1, nil)
-	c.create(desc(7, "", "", 1))
-	n := c.nodes[1]
-	for i := range 600 {
-		c.put(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
-	}
-	// Bytes in memtables count for the shard whatever its range, so most must be in tables.
-	waitUntil(t, "the flushes end", func() bool {
-		e := n.eng.FlushEpoch()
-		return e.Flushed == e.Now
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 1, nil)
+		c.create(desc(7, "", "", 1))
+		n := c.nodes[1]
+		for i := range 600 {
+			c.putBetweenFlushes(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
+		}
+		// Bytes in memtables count for the shard whatever its range, so most must be in tables.
+		if e := n.eng.FlushEpoch(); e.Flushed != e.Now {
+			t.Fatalf("full memtables are not flushed: %+v", e)
+		}
+		full, _ := n.size(7)
+		r := n.store.replicas.lookup(7)
+		d := r.desc.Load().Clone()
+		d.End = base.UserKey([]byte("a00100")) // a split publishes such a descriptor
+		r.desc.Store(d)
+		if half, _ := n.size(7); half > full/2 {
+			t.Errorf("%d bytes of %d after five sixths went away", half, full)
+		}
 	})
-	full, _ := n.size(7)
-	r := n.store.replicas.lookup(7)
-	d := r.desc.Load().Clone()
-	d.End = base.UserKey([]byte("a00100")) // a split publishes such a descriptor
-	r.desc.Store(d)
-	if half, _ := n.size(7); half > full/2 {
-		t.Errorf("%d bytes of %d after five sixths went away", half, full)
-	}
 }
 
 func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
@@ -291,18 +307,20 @@ func TestMetricsShowSizesAndFullShardsWithoutNamingAny(t *testing.T) {
 }
 
 func TestAShardOfFewLargeValuesIsCountedAndNotGuessed(t *testing.T) {
-	c := newCluster(t, 1, func(cfg *Config) { cfg.Split.Bytes = 1 << 20 })
-	c.create(desc(7, "", "", 1))
-	n := c.nodes[1]
-	for i := range 120 {
-		c.put(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
-	}
-	r := n.store.replicas.lookup(7)
-	d := r.desc.Load().Clone()
-	d.End = base.UserKey([]byte("a00010"))
-	r.desc.Store(d)
-	// In memtables and, after a flush, in one block of keys: neither tells the ten from the rest.
-	if got, _ := n.size(7); got < 160<<10 || got > 200<<10 {
-		t.Errorf("10 values of 16 KiB are %d bytes", got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 1, func(cfg *Config) { cfg.Split.Bytes = 1 << 20 })
+		c.create(desc(7, "", "", 1))
+		n := c.nodes[1]
+		for i := range 120 {
+			c.putBetweenFlushes(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
+		}
+		r := n.store.replicas.lookup(7)
+		d := r.desc.Load().Clone()
+		d.End = base.UserKey([]byte("a00010"))
+		r.desc.Store(d)
+		// In memtables and, after a flush, in one block of keys: neither tells the ten from the rest.
+		if got, _ := n.size(7); got < 160<<10 || got > 200<<10 {
+			t.Errorf("10 values of 16 KiB are %d bytes", got)
+		}
+	})
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/shardd/shardd/engine"
@@ -87,36 +88,38 @@ func TestWritesWaitInOrderWhileCompactionsAreBehind(t *testing.T) {
 }
 
 func TestWhatOthersWaitForIsNotHeldBack(t *testing.T) {
-	c := newLockTest(t, nil)
-	n := c.leader(lockedShard)
-	c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
-	fallBehind(n)
-	c.want(c.send(op(wire.OpPut, lockedShard, "x", strings.Repeat(tenth, 6))), wire.OK)
-	held, prepare := c.send(op(wire.OpPut, lockedShard, "y", "")), c.send(preparePuts(2, 0, "c"))
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		n := c.leader(lockedShard)
+		c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
+		fallBehind(n)
+		c.want(c.send(op(wire.OpPut, lockedShard, "x", strings.Repeat(tenth, 6))), wire.OK)
+		held, prepare := c.send(op(wire.OpPut, lockedShard, "y", "")), c.send(preparePuts(2, 0, "c"))
 
-	step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("w"))}
-	commit := op(wire.OpBatch, lockedShard, "w", string(step.Append(nil)))
-	commit.Arg = 1 // of a transaction with a claim
-	claimed := c.send(commit)
+		step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("w"))}
+		commit := op(wire.OpBatch, lockedShard, "w", string(step.Append(nil)))
+		commit.Arg = 1 // of a transaction with a claim
+		claimed := c.send(commit)
 
-	resolve := c.send(resolveTry(1, 0))
-	c.waits(held, prepare, claimed)
-	if a, ok := c.answers.of(resolve); !ok || a.Code != wire.OK {
-		t.Errorf("a Resolve: answered %v, %s", ok, a.Code)
-	}
-	c.want(prepare, wire.OK)
-	c.want(claimed, wire.OK)
-	c.waits(held)
-	c.want(held, wire.OK)
-
-	for _, o := range []wire.Op{
-		{Code: wire.OpPut, Shard: base.MetaShard}, {Code: wire.OpSeal, Shard: 7}, {Code: wire.OpForget, Shard: 7},
-		{Code: wire.OpSettle, Shard: 7}, {Code: wire.OpClaim, Shard: 7}, {Code: wire.OpExpire, Shard: 7},
-	} {
-		if mustBeAdmitted(&o) {
-			t.Errorf("%s to %s may be held back", o.Code, o.Shard)
+		resolve := c.send(resolveTry(1, 0))
+		c.waits(held, prepare, claimed)
+		if a, ok := c.answers.of(resolve); !ok || a.Code != wire.OK {
+			t.Errorf("a Resolve: answered %v, %s", ok, a.Code)
 		}
-	}
+		c.want(prepare, wire.OK)
+		c.want(claimed, wire.OK)
+		c.waits(held)
+		c.want(held, wire.OK)
+
+		for _, o := range []wire.Op{
+			{Code: wire.OpPut, Shard: base.MetaShard}, {Code: wire.OpSeal, Shard: 7}, {Code: wire.OpForget, Shard: 7},
+			{Code: wire.OpSettle, Shard: 7}, {Code: wire.OpClaim, Shard: 7}, {Code: wire.OpExpire, Shard: 7},
+		} {
+			if mustBeAdmitted(&o) {
+				t.Errorf("%s to %s may be held back", o.Code, o.Shard)
+			}
+		}
+	})
 }
 
 func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
@@ -151,33 +154,37 @@ func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
 }
 
 func TestHeldWritesGetDefiniteAnswers(t *testing.T) {
-	for want, upset := range map[wire.Code]func(c lockTest, n *testNode){
-		wire.Unavailable: func(c lockTest, n *testNode) { c.stop(n) },
-		wire.DiskFull: func(c lockTest, _ *testNode) {
-			c.each(func(n *testNode) {
-				n.store.space.SetOther(n.id%3+1, engine.SpaceCritical)
-				n.store.space.SetLevel(engine.SpaceCritical)
-			})
-		},
-	} {
-		c := newLockTest(t, nil)
-		n := c.leader(lockedShard)
-		fallBehind(n)
-		c.want(c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), wire.OK)
-		held := c.send(op(wire.OpPut, lockedShard, "c", "1"))
-		c.waits(held)
-		upset(c, n)
-		c.want(held, want)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for want, upset := range map[wire.Code]func(c lockTest, n *testNode){
+			wire.Unavailable: func(c lockTest, n *testNode) { c.stop(n) },
+			wire.DiskFull: func(c lockTest, _ *testNode) {
+				c.each(func(n *testNode) {
+					n.store.space.SetOther(n.id%3+1, engine.SpaceCritical)
+					n.store.space.SetLevel(engine.SpaceCritical)
+				})
+			},
+		} {
+			c := newLockTest(t, nil)
+			n := c.leader(lockedShard)
+			fallBehind(n)
+			c.want(c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), wire.OK)
+			held := c.send(op(wire.OpPut, lockedShard, "c", "1"))
+			c.waits(held)
+			upset(c, n)
+			c.want(held, want)
+		}
+	})
 }
 
 func TestWhatWaitsForAdmissionIsBoundedInBytes(t *testing.T) {
-	c := newLockTest(t, func(cfg *Config) { cfg.Limits.StoreQueue = int64(len(tenth)) * 3 / 2 })
-	fallBehind(c.leader(lockedShard))
-	c.want(c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), wire.OK)
-	first, second := c.send(op(wire.OpPut, lockedShard, "c", tenth)), c.send(op(wire.OpPut, lockedShard, "d", tenth))
-	c.want(second, wire.Busy)
-	c.want(first, wire.OK)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, func(cfg *Config) { cfg.Limits.StoreQueue = int64(len(tenth)) * 3 / 2 })
+		fallBehind(c.leader(lockedShard))
+		c.want(c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), wire.OK)
+		first, second := c.send(op(wire.OpPut, lockedShard, "c", tenth)), c.send(op(wire.OpPut, lockedShard, "d", tenth))
+		c.want(second, wire.Busy)
+		c.want(first, wire.OK)
+	})
 }
 
 // TestARunningStoreLimitsWritesByWhatItsEngineMeasures has real flushes, compactions and timers. Only the depth of L0 and the

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -10,7 +11,8 @@ import (
 
 const lockedShard = 7
 
-// lockTest is one shard on three stores.
+// lockTest is one shard on three stores. Its method want needs virtual time, in which the timers of package
+// isolation cannot fire beside the test.
 type lockTest struct {
 	*cluster
 	answers *answers
@@ -31,7 +33,8 @@ func (c lockTest) want(req uint64, code wire.Code) (a wire.Answer) {
 	c.t.Helper()
 	c.until("an answer", func() (ok bool) {
 		if a, ok = c.answers.of(req); !ok {
-			time.Sleep(time.Millisecond) // the queue's timer may have the request, and runs outside the test's schedule
+			time.Sleep(100 * time.Millisecond) // as long as the tick that follows; a timer may have the request
+			synctest.Wait()
 		}
 		return ok
 	})
@@ -73,34 +76,36 @@ func resolveTry(try byte, version uint64) wire.Op {
 }
 
 func TestRequestsWaitForLocksInTheirOrder(t *testing.T) {
-	c := newLockTest(t, nil)
-	c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
-	second := c.send(preparePuts(2, 0, "b", "c", "e"))
-	behind := c.send(op(wire.OpPut, lockedShard, "c", "last")) // the key is free, but somebody waits for it
-	hasty := preparePuts(3, 0, "c")
-	hasty.Flags = wire.FlagNoWait
-	c.want(c.send(hasty), wire.Busy)
-	c.put(lockedShard, "d", "free")
-	first := c.want(c.send(preparePuts(1, 1, "e")), wire.OK) // behind the second it would wait for itself
-	c.waits(second, behind)
-	c.send(resolveTry(1, first.Arg))
-	version := c.want(second, wire.OK).Arg
-	c.waits(behind)
-	c.send(resolveTry(2, version))
-	c.want(behind, wire.OK)
-	c.mustGet(lockedShard, "c", "last")
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
+		second := c.send(preparePuts(2, 0, "b", "c", "e"))
+		behind := c.send(op(wire.OpPut, lockedShard, "c", "last")) // the key is free, but somebody waits for it
+		hasty := preparePuts(3, 0, "c")
+		hasty.Flags = wire.FlagNoWait
+		c.want(c.send(hasty), wire.Busy)
+		c.put(lockedShard, "d", "free")
+		first := c.want(c.send(preparePuts(1, 1, "e")), wire.OK) // behind the second it would wait for itself
+		c.waits(second, behind)
+		c.send(resolveTry(1, first.Arg))
+		version := c.want(second, wire.OK).Arg
+		c.waits(behind)
+		c.send(resolveTry(2, version))
+		c.want(behind, wire.OK)
+		c.mustGet(lockedShard, "c", "last")
 
-	claim, own := op(wire.OpClaim, lockedShard, "c", string(wire.ClaimValue(wire.MaxClaim, putSteps("c")))), op(wire.OpBatch, lockedShard, "c", string(putSteps("c")))
-	claim.Arg, own.Arg = 9, 9
-	c.want(c.send(claim), wire.OK)
-	behind = c.send(op(wire.OpPut, lockedShard, "c", "after the owner"))
-	c.waits(behind)
-	c.want(c.send(own), wire.OK)
-	c.want(behind, wire.OK)
-	c.mustGet(lockedShard, "c", "after the owner")
-	if left := c.leader(lockedShard).store.used.queue.Load(); left != 0 {
-		t.Errorf("%d bytes are still counted", left)
-	}
+		claim, own := op(wire.OpClaim, lockedShard, "c", string(wire.ClaimValue(wire.MaxClaim, putSteps("c")))), op(wire.OpBatch, lockedShard, "c", string(putSteps("c")))
+		claim.Arg, own.Arg = 9, 9
+		c.want(c.send(claim), wire.OK)
+		behind = c.send(op(wire.OpPut, lockedShard, "c", "after the owner"))
+		c.waits(behind)
+		c.want(c.send(own), wire.OK)
+		c.want(behind, wire.OK)
+		c.mustGet(lockedShard, "c", "after the owner")
+		if left := c.leader(lockedShard).store.used.queue.Load(); left != 0 {
+			t.Errorf("%d bytes are still counted", left)
+		}
+	})
 }
 
 // getNow reads a key at the leader without waiting.
@@ -121,99 +126,109 @@ func withoutWaiting(o wire.Op) wire.Op {
 
 // No worker runs between two calls of send, so a Resolve is not applied before the next want.
 func TestNobodyWaitsForAResolveThatHasArrived(t *testing.T) {
-	c := newLockTest(t, nil)
-	c.put(lockedShard, "b", "old")
-	version := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg + 5
-	if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
-		t.Fatalf("a read has passed the lock of an undecided batch: %+v", a)
-	}
-	resolve := c.send(resolveTry(1, version))
-	if a := c.getNow("b", 0); a.Code != wire.OK || a.Arg != version || string(a.Payload) != "batch" {
-		t.Errorf("a read of the committed batch with version %d returns %+v", version, a)
-	}
-	if next := c.want(c.send(withoutWaiting(preparePuts(2, 0, "b"))), wire.OK).Arg; next <= version {
-		t.Errorf("the next batch is prepared at %d, after %d", next, version)
-	}
-	c.want(resolve, wire.OK)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		c.put(lockedShard, "b", "old")
+		version := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg + 5
+		if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
+			t.Fatalf("a read has passed the lock of an undecided batch: %+v", a)
+		}
+		resolve := c.send(resolveTry(1, version))
+		if a := c.getNow("b", 0); a.Code != wire.OK || a.Arg != version || string(a.Payload) != "batch" {
+			t.Errorf("a read of the committed batch with version %d returns %+v", version, a)
+		}
+		if next := c.want(c.send(withoutWaiting(preparePuts(2, 0, "b"))), wire.OK).Arg; next <= version {
+			t.Errorf("the next batch is prepared at %d, after %d", next, version)
+		}
+		c.want(resolve, wire.OK)
 
-	c.send(resolveTry(2, 0))
-	if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
-		t.Errorf("a read has relied on an abort: %+v", a)
-	}
-	version = c.want(c.send(withoutWaiting(preparePuts(3, 0, "b"))), wire.OK).Arg
+		c.send(resolveTry(2, 0))
+		if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
+			t.Errorf("a read has relied on an abort: %+v", a)
+		}
+		version = c.want(c.send(withoutWaiting(preparePuts(3, 0, "b"))), wire.OK).Arg
 
-	// A scan needs the keys unlocked, so nobody passes the lock while it waits.
-	scan := op(wire.OpScan, lockedShard, "a", "\x02z")
-	c.next++
-	read := c.next
-	c.answers.expect(read)
-	c.leader(lockedShard).store.AwaitLocks(&scan, &wire.Answer{Flags: wire.FlagLocked}, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.answers})
-	c.send(resolveTry(3, version))
-	c.want(c.send(withoutWaiting(preparePuts(4, 0, "b"))), wire.Busy)
-	c.want(read, wire.OK)
+		// A scan needs the keys unlocked, so nobody passes the lock while it waits.
+		scan := op(wire.OpScan, lockedShard, "a", "\x02z")
+		c.next++
+		read := c.next
+		c.answers.expect(read)
+		c.leader(lockedShard).store.AwaitLocks(&scan, &wire.Answer{Flags: wire.FlagLocked}, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.answers})
+		c.send(resolveTry(3, version))
+		c.want(c.send(withoutWaiting(preparePuts(4, 0, "b"))), wire.Busy)
+		c.want(read, wire.OK)
+	})
 }
 
 func TestAWaitingPrepareCanBeWithdrawn(t *testing.T) {
-	c := newLockTest(t, nil)
-	c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
-	prepare, giveUp := preparePuts(2, 1, "b", "c"), op(wire.OpClaim, lockedShard, "b", "")
-	prepare.Arg, giveUp.Arg = 9, 9
-	waiting := c.send(prepare)
-	c.waits(waiting)
-	if c.getNow("c", wire.FlagStamps).Flags != wire.FlagContended || c.getNow("d", wire.FlagStamps).Flags != 0 {
-		t.Error("a tracked read must report a waiting writer of its key, and of no other key")
-	}
-	c.want(c.send(giveUp), wire.OK)
-	c.want(waiting, wire.Sealed)
-	c.want(c.send(withoutWaiting(preparePuts(3, 0, "c"))), wire.OK)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
+		prepare, giveUp := preparePuts(2, 1, "b", "c"), op(wire.OpClaim, lockedShard, "b", "")
+		prepare.Arg, giveUp.Arg = 9, 9
+		waiting := c.send(prepare)
+		c.waits(waiting)
+		if c.getNow("c", wire.FlagStamps).Flags != wire.FlagContended || c.getNow("d", wire.FlagStamps).Flags != 0 {
+			t.Error("a tracked read must report a waiting writer of its key, and of no other key")
+		}
+		c.want(c.send(giveUp), wire.OK)
+		c.want(waiting, wire.Sealed)
+		c.want(c.send(withoutWaiting(preparePuts(3, 0, "c"))), wire.OK)
+	})
 }
 
 func TestAClaimGoesThroughTheLogOnlyBehindPlainWrites(t *testing.T) {
-	c := newLockTest(t, nil)
-	claim := op(wire.OpClaim, lockedShard, "c", string(wire.ClaimValue(wire.MaxClaim, putSteps("c"))))
-	claim.Arg = 9
-	c.want(c.send(claim), wire.OK)
-	if a, ok := c.answers.of(c.send(claim)); !ok || a.Code != wire.OK {
-		t.Errorf("a claim in a shard without writes was not granted at once: %+v", a)
-	}
-	c.send(op(wire.OpPut, lockedShard, "d", "in flight"))
-	claim.Value = wire.ClaimValue(wire.MaxClaim, putSteps("d"))
-	behind := c.send(claim)
-	if _, ok := c.answers.of(behind); ok {
-		t.Error("a claim has overtaken a write of its key")
-	}
-	c.want(behind, wire.OK)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		claim := op(wire.OpClaim, lockedShard, "c", string(wire.ClaimValue(wire.MaxClaim, putSteps("c"))))
+		claim.Arg = 9
+		c.want(c.send(claim), wire.OK)
+		if a, ok := c.answers.of(c.send(claim)); !ok || a.Code != wire.OK {
+			t.Errorf("a claim in a shard without writes was not granted at once: %+v", a)
+		}
+		c.send(op(wire.OpPut, lockedShard, "d", "in flight"))
+		claim.Value = wire.ClaimValue(wire.MaxClaim, putSteps("d"))
+		behind := c.send(claim)
+		if _, ok := c.answers.of(behind); ok {
+			t.Error("a claim has overtaken a write of its key")
+		}
+		c.want(behind, wire.OK)
+	})
 }
 
 func TestNoReplicaReadsPastALock(t *testing.T) {
-	c := newLockTest(t, nil)
-	c.put(lockedShard, "b", "")
-	c.want(c.send(preparePuts(1, 0, "m")), wire.OK)
-	c.put(lockedShard, "y", "")
-	c.everywhere(lockedShard, "y", "")
-	scan := func(rows uint32, flags uint8) wire.Op {
-		o := op(wire.OpScan, lockedShard, "a", "\x02z")
-		o.Arg, o.Flags = wire.ScanArg(rows, 0), flags
-		return o
-	}
-	locked := func(n *testNode, o wire.Op) bool { return wire.IsLocked(n.store.Read(&o, nil)) }
-	c.each(func(n *testNode) {
-		c.stop(n)
-		c.start(n)
-		if !locked(n, op(wire.OpGet, lockedShard, "m", "")) || !locked(n, scan(0, 0)) || !locked(n, scan(2, wire.FlagReverse)) {
-			t.Error("a read has passed the lock")
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		c.put(lockedShard, "b", "")
+		c.want(c.send(preparePuts(1, 0, "m")), wire.OK)
+		c.put(lockedShard, "y", "")
+		c.everywhere(lockedShard, "y", "")
+		scan := func(rows uint32, flags uint8) wire.Op {
+			o := op(wire.OpScan, lockedShard, "a", "\x02z")
+			o.Arg, o.Flags = wire.ScanArg(rows, 0), flags
+			return o
 		}
-		if locked(n, op(wire.OpGet, lockedShard, "b", "")) || locked(n, scan(1, 0)) || locked(n, scan(1, wire.FlagReverse)) {
-			t.Error("a read of other keys has met the lock")
-		}
+		locked := func(n *testNode, o wire.Op) bool { return wire.IsLocked(n.store.Read(&o, nil)) }
+		c.each(func(n *testNode) {
+			c.stop(n)
+			c.start(n)
+			if !locked(n, op(wire.OpGet, lockedShard, "m", "")) || !locked(n, scan(0, 0)) || !locked(n, scan(2, wire.FlagReverse)) {
+				t.Error("a read has passed the lock")
+			}
+			if locked(n, op(wire.OpGet, lockedShard, "b", "")) || locked(n, scan(1, 0)) || locked(n, scan(1, wire.FlagReverse)) {
+				t.Error("a read of other keys has met the lock")
+			}
+		})
 	})
 }
 
 func TestAResolvePassesAFullQueue(t *testing.T) {
-	c := newLockTest(t, func(cfg *Config) { cfg.Limits.GroupQueue = 1 })
-	c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
-	c.send(op(wire.OpPut, lockedShard, "c", ""))
-	full, resolve := c.send(op(wire.OpPut, lockedShard, "d", "")), c.send(resolveTry(1, 0))
-	c.want(full, wire.Busy)
-	c.want(resolve, wire.OK)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, func(cfg *Config) { cfg.Limits.GroupQueue = 1 })
+		c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
+		c.send(op(wire.OpPut, lockedShard, "c", ""))
+		full, resolve := c.send(op(wire.OpPut, lockedShard, "d", "")), c.send(resolveTry(1, 0))
+		c.want(full, wire.Busy)
+		c.want(resolve, wire.OK)
+	})
 }

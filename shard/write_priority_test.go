@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -119,38 +120,40 @@ func TestBesideALightLoadEachCommitReleasesMoreLowPriorityWrites(t *testing.T) {
 }
 
 func TestASmallPutNeitherWaitsBehindLowPriorityWritesNorPaysTheirDebt(t *testing.T) {
-	c := newLockTest(t, nil)
-	n := c.leader(lockedShard)
-	fallBehind(n)
-	low := func(key string, deadline time.Duration) uint64 {
-		return c.writeLow(n, op(wire.OpPut, lockedShard, key, strings.Repeat("x", admission.MinRate)), c.answers, deadline)
-	}
-	first, hasty, overtaken, patient := low("b", time.Hour), low("c", time.Second), low("d", time.Hour), low("e", 6*time.Second)
-	small := c.send(op(wire.OpPut, lockedShard, "f", ""))
-	c.waits(overtaken, patient)
-	if a, ok := c.answers.of(small); !ok || a.Code != wire.OK {
-		t.Fatalf("the small put: answered %v, %s", ok, a.Code)
-	}
-	c.want(first, wire.OK)
-	c.want(overtaken, wire.OK)
-	for key, req := range map[string]uint64{"c": hasty, "e": patient} {
-		if a := c.want(req, wire.Busy); a.Flags&wire.FlagOverloaded == 0 {
-			t.Errorf("the rejection of %s has the flags %#x", key, a.Flags)
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		n := c.leader(lockedShard)
+		fallBehind(n)
+		low := func(key string, deadline time.Duration) uint64 {
+			return c.writeLow(n, op(wire.OpPut, lockedShard, key, strings.Repeat("x", admission.MinRate)), c.answers, deadline)
 		}
-		if _, found := c.get(lockedShard, key); found {
-			t.Errorf("%s was rejected, and yet written", key)
+		first, hasty, overtaken, patient := low("b", time.Hour), low("c", time.Second), low("d", time.Hour), low("e", 6*time.Second)
+		small := c.send(op(wire.OpPut, lockedShard, "f", ""))
+		c.waits(overtaken, patient)
+		if a, ok := c.answers.of(small); !ok || a.Code != wire.OK {
+			t.Fatalf("the small put: answered %v, %s", ok, a.Code)
 		}
-	}
+		c.want(first, wire.OK)
+		c.want(overtaken, wire.OK)
+		for key, req := range map[string]uint64{"c": hasty, "e": patient} {
+			if a := c.want(req, wire.Busy); a.Flags&wire.FlagOverloaded == 0 {
+				t.Errorf("the rejection of %s has the flags %#x", key, a.Flags)
+			}
+			if _, found := c.get(lockedShard, key); found {
+				t.Errorf("%s was rejected, and yet written", key)
+			}
+		}
 
-	left, turn := low("g", time.Hour), make(chan wire.Answer, 1)
-	batch := op(wire.OpTransact, lockedShard, "h", "")
-	n.store.AwaitLowTurn(&batch, c.clock.Boot()+time.Hour, func(a wire.Answer) { turn <- a })
-	c.waits(left)
-	c.stop(n)
-	c.want(left, wire.Unavailable)
-	if a := <-turn; a.Code != wire.Unavailable {
-		t.Errorf("a batch over shards that waited when the store stopped: %s", a.Code)
-	}
+		left, turn := low("g", time.Hour), make(chan wire.Answer, 1)
+		batch := op(wire.OpTransact, lockedShard, "h", "")
+		n.store.AwaitLowTurn(&batch, c.clock.Boot()+time.Hour, func(a wire.Answer) { turn <- a })
+		c.waits(left)
+		c.stop(n)
+		c.want(left, wire.Unavailable)
+		if a := <-turn; a.Code != wire.Unavailable {
+			t.Errorf("a batch over shards that waited when the store stopped: %s", a.Code)
+		}
+	})
 }
 
 func TestBackgroundWorkPausesOnAllReplicasWhileForegroundWritesAreSlow(t *testing.T) {
@@ -203,46 +206,50 @@ func TestSweepsYieldToSlowWritesUntilTheirRowsAreOverdue(t *testing.T) {
 }
 
 func TestWritesThatWouldWaitTooLongAreRejectedBeforeTheLog(t *testing.T) {
-	c := newLockTest(t, nil)
-	n := c.leader(lockedShard)
-	c.create(desc(lockedShard+1, "z", "", n.id))
-	c.put(lockedShard+1, "z", "")
-	c.put(lockedShard, "b", "")
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		n := c.leader(lockedShard)
+		c.create(desc(lockedShard+1, "z", "", n.id))
+		c.put(lockedShard+1, "z", "")
+		c.put(lockedShard, "b", "")
 
-	release := c.holdSyncs(n)
-	burst := []uint64{c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), c.send(op(wire.OpPut, lockedShard, "b", tenth))}
-	c.drain()
-	c.clock.now.Add(int64(admission.TargetDelay))
-	excess := c.send(op(wire.OpPut, lockedShard, "c", ""))
-	spared := append(burst, c.send(preparePuts(1, 0, "d")), c.write(n, op(wire.OpPut, lockedShard+1, "z", ""), c.answers, 0))
-	a, _ := c.answers.of(excess)
-	if a.Code != wire.Busy || a.Flags&wire.FlagOverloaded == 0 || !n.store.Admission().Shedding {
-		t.Errorf("a write behind a long backlog: %s %q", a.Code, a.Payload)
-	}
-	release()
-	for _, req := range spared {
-		c.want(req, wire.OK)
-	}
-	if _, found := c.get(lockedShard, "c"); found {
-		t.Error("the rejected write has happened")
-	}
-	c.want(c.send(op(wire.OpPut, lockedShard, "c", "")), wire.OK)
+		release := c.holdSyncs(n)
+		burst := []uint64{c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), c.send(op(wire.OpPut, lockedShard, "b", tenth))}
+		c.drain()
+		c.clock.now.Add(int64(admission.TargetDelay))
+		excess := c.send(op(wire.OpPut, lockedShard, "c", ""))
+		spared := append(burst, c.send(preparePuts(1, 0, "d")), c.write(n, op(wire.OpPut, lockedShard+1, "z", ""), c.answers, 0))
+		a, _ := c.answers.of(excess)
+		if a.Code != wire.Busy || a.Flags&wire.FlagOverloaded == 0 || !n.store.Admission().Shedding {
+			t.Errorf("a write behind a long backlog: %s %q", a.Code, a.Payload)
+		}
+		release()
+		for _, req := range spared {
+			c.want(req, wire.OK)
+		}
+		if _, found := c.get(lockedShard, "c"); found {
+			t.Error("the rejected write has happened")
+		}
+		c.want(c.send(op(wire.OpPut, lockedShard, "c", "")), wire.OK)
+	})
 }
 
 func TestAWriteWithLessTimeThanACommitTakesIsNotProposed(t *testing.T) {
-	c := newLockTest(t, nil)
-	n := c.leader(lockedShard)
-	for range 20 {
-		c.slowCommit(n, 50*time.Millisecond, func() { c.send(op(wire.OpPut, lockedShard, "b", "")) })
-	}
-	put := func(key string, deadline time.Duration) uint64 {
-		return c.write(n, op(wire.OpPut, lockedShard, key, ""), c.answers, deadline)
-	}
-	if a := c.want(put("c", 40*time.Millisecond), wire.Busy); !strings.Contains(string(a.Payload), "take at least 50ms") {
-		t.Errorf("%q", a.Payload)
-	}
-	c.want(put("d", 60*time.Millisecond), wire.OK)
-	if _, found := c.get(lockedShard, "c"); found {
-		t.Error("the rejected write has happened")
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := newLockTest(t, nil)
+		n := c.leader(lockedShard)
+		for range 20 {
+			c.slowCommit(n, 50*time.Millisecond, func() { c.send(op(wire.OpPut, lockedShard, "b", "")) })
+		}
+		put := func(key string, deadline time.Duration) uint64 {
+			return c.write(n, op(wire.OpPut, lockedShard, key, ""), c.answers, deadline)
+		}
+		if a := c.want(put("c", 40*time.Millisecond), wire.Busy); !strings.Contains(string(a.Payload), "take at least 50ms") {
+			t.Errorf("%q", a.Payload)
+		}
+		c.want(put("d", 60*time.Millisecond), wire.OK)
+		if _, found := c.get(lockedShard, "c"); found {
+			t.Error("the rejected write has happened")
+		}
+	})
 }
