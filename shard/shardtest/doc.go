@@ -4,7 +4,7 @@
 // There are two ways to run a cluster, both inside a testing/synctest bubble, so that time is virtual and "nothing more
 // happens until a tick" is something that a test can wait for:
 //
-//   - A sim moves by its methods only (Store.Poll, Net.Step). Everything in it follows from its seed, the election
+//   - A sim moves by its methods only (Stepper.Poll, Net.Step). Everything in it follows from its seed, the election
 //     jitter of raft included. The scripts in testdata, the crash clones and the hazards are written for it.
 //   - A live cluster runs Store.Run and Net.Run with as many goroutines as in production, clients and faults beside
 //     them. Its seed fixes the faults, the delays and the jitter, but not the order in which Go runs goroutines: a seed
