@@ -24,6 +24,7 @@ storage:
   size: 20Gi
   className: "" # the default is the cluster's default class
   # Secret whose key "store.keys" is the key file that encrypts the volumes. Restart the pods after the Secret changes.
+  # Backups then need backup.keySecret, or settings.backup-key-file set to none.
   keySecret: ""
 
 # The node sizes its caches from the memory limit.

@@ -75,6 +75,12 @@
   {{- fail "settings.tls-mode is off, so the nodes would ignore their certificates: set it to require, or to accept while a running cluster moves to TLS" }}
 {{- end }}
 
+{{- $settings := .Values.settings }}
+{{- $backsUp := or .Values.backup.claim .Values.backup.s3.endpoint (get $settings "backup-dir") (get $settings "backup-s3-endpoint") }}
+{{- if and .Values.storage.keySecret $backsUp (not (or .Values.backup.keySecret (get $settings "backup-key-file"))) }}
+  {{- fail "storage.keySecret encrypts the volumes, but backups would have their rows in clear text: set backup.keySecret, or allow clear backups with --set settings.backup-key-file=none" }}
+{{- end }}
+
 {{- with .Values.etcd }}
   {{- if and (not .enabled) (or .advertise (not (has .keyspace (list "default" "")))) }}
     {{- fail "etcd.keyspace and etcd.advertise have no effect without the etcd port: set etcd.enabled to true" }}
