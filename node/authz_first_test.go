@@ -115,6 +115,9 @@ func TestANodeThatRequiresTLSServesOnlyNodesUntilItHasAnAccessDocument(t *testin
 		asNode := &proc{t: t, conn: p.connect(dialAs(t, ca.Node(1))...)}
 		settled(t, asNode, 1)
 
+		if err := p.n.cfg.CheckData(); !errors.Is(err, errNoAccess) {
+			t.Errorf("the check of the settings: %v", err)
+		}
 		wantDeniedEverywhere(t, p, &visitor{name: "ops", files: ca.Client("ops")})
 		_, err := p.kv().Get(testContext(t), &pb.GetRequest{Key: []byte("k")})
 		if status.Code(err) != codes.PermissionDenied || !strings.Contains(err.Error(), "shardctl access apply") {
@@ -135,6 +138,9 @@ func TestANodeThatRequiresTLSServesOnlyNodesUntilItHasAnAccessDocument(t *testin
 		applyRights(t, asNode, "")
 		rows.check(t, p)
 		awaitReady(t, p)
+		if err := p.n.cfg.CheckData(); err != nil {
+			t.Errorf("the check of the settings, with a document: %v", err)
+		}
 		wantDeniedEverywhere(t, p, &visitor{name: "prometheus", files: ca.Client("prometheus")})
 	})
 }

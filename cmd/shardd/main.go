@@ -81,7 +81,8 @@ cannot write to the data directory, or if an address does not belong to this mac
 the node's environment.
 
 The command also exits with 2 if the node would refuse its data directory: if that has an access document but the TLS settings
-are missing, or if it is too old for an upgrade node by node while other nodes still run the old release.
+are missing, or if it is too old for an upgrade node by node while other nodes still run the old release. So it does if a
+member requires TLS but has no access document, because that node would deny all clients.
 
 The command changes nothing, takes no lock and binds none of the node's ports, so it is safe to run while the node is running.
 Before an upgrade, run the new release's command: it finds the settings that the new release refuses.

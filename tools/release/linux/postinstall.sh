@@ -53,7 +53,7 @@ elif check_settings; then
 else
 	cat <<-END
 	Shardd is upgraded, but the new release REFUSES THE SETTINGS, for the reason above. A running node still has the old release.
-	After its next stop, crash or reboot, it would stay down. Correct /etc/shardd/shardd.yaml now, until this command passes:
+	After its next stop, crash or reboot, it would not serve. Fix that now, until this command passes:
 	  sudo -u shardd shardd config check --config /etc/shardd/shardd.yaml
 	END
 fi
