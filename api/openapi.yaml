@@ -10,7 +10,7 @@ info:
     instead of `NAME`. Unknown parameters and fields in a request are rejected. Later releases may add fields to responses.
 
     With TLS, a caller needs a client certificate of the cluster or a bearer token. Without TLS, only callers on the node's machine get
-    in, unless the node runs with `--http-data open`. With `--http-data off`, nobody does. That setting follows `--console` by default.
+    in, unless the node runs with `--http-data open`. With `--http-data off`, nobody does. That is also the default with `--console off`.
 servers:
   - url: http://127.0.0.1:7480
 security:

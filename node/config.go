@@ -42,7 +42,7 @@ type Config struct {
 	// Console says who may open the web console. Default: callers with a certificate or a token, and callers on this machine.
 	Console Console
 	// HTTPData says who may read and write keys at the HTTP address. "auto", "open" and "off" have the same meaning as in
-	// Console.Mode. Default "console": the callers that Console admits.
+	// Console.Mode. Default "console": off if the console is off, and otherwise auto.
 	HTTPData string
 	// Etcd configures the port for etcd's clients. Default: no such port.
 	Etcd Etcd
@@ -308,10 +308,13 @@ func (c Config) Validate() error {
 
 // httpDataMode returns who may use the HTTP API for data, as a value of Console.Mode.
 func (c Config) httpDataMode() string {
-	if c.HTTPData == "" || c.HTTPData == "console" {
-		return c.Console.Mode
+	switch {
+	case c.HTTPData != "" && c.HTTPData != "console":
+		return c.HTTPData
+	case c.Console.Mode == "off":
+		return "off"
 	}
-	return c.HTTPData
+	return "auto" // an open console shows no values, so it does not open the data
 }
 
 // samePort reports whether two listen addresses conflict.

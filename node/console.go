@@ -11,8 +11,7 @@ import (
 	"github.com/shardd/shardd/node/internal/port/console"
 )
 
-// Console configures who may use the web console. It also applies to the API for data, unless Config.HTTPData is set. The access
-// document applies in every mode.
+// Console configures who may use the web console. The access document applies in every mode.
 type Console struct {
 	// Mode is "auto", "open" or "off". With auto, the default, a caller needs a certificate or a token unless it is on this
 	// machine. With open, callers on other machines need none either.

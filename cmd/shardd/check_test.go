@@ -74,9 +74,10 @@ func TestConfigCheckLooksAtTheMachine(t *testing.T) {
 		says string
 	}
 	cases := map[string]outcome{
-		dir + "/new/data": {cli.ExitOK, ""},
-		file:              {cli.ExitUsage, "is not a directory"},
-		file + "/data":    {cli.ExitUsage, "is not a directory"},
+		dir + "/new/data":                          {cli.ExitOK, ""},
+		dir + " --http 127.0.0.1:1 --console open": {cli.ExitOK, "`http-data: open`"},
+		file:           {cli.ExitUsage, "is not a directory"},
+		file + "/data": {cli.ExitUsage, "is not a directory"},
 		dir + " --tls-mode off --http 192.0.2.1:1": {cli.ExitOK, "192.0.2.1 is not an address of this machine"}, // reserved for documentation
 	}
 	if os.Geteuid() != 0 {

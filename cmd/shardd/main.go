@@ -117,6 +117,9 @@ It does not detect a port that is in use, corrupt data, or a certificate that be
 			for _, w := range hazards(os.DirFS("/"), cfg, table, fitMachine(cfg, table)) {
 				fmt.Fprintln(c.ErrOrStderr(), "warning: "+w)
 			}
+			if cfg.Console == "open" && cfg.HTTPData == "console" {
+				fmt.Fprintln(c.ErrOrStderr(), "note: console open does not open the HTTP API for data; `http-data: open` does")
+			}
 			if err := backup.CheckEndpoint(cfg.BackupS3Endpoint); err != nil {
 				return badConfig(fmt.Errorf("backups to S3 would fail: %w", err))
 			}

@@ -60,12 +60,11 @@ func Table(c *Config) []*Setting {
 					"them, the node starts only if listen, http and etcd-listen are on loopback, and it has no access document."},
 			{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"),
 				Doc: "Who may use the web console. auto: callers with a certificate or a token, and any caller on this machine. open: " +
-					"without TLS, everyone who can reach the HTTP address, with admin rights. off: no one. Unless http-data is set, " +
-					"this also applies to the HTTP API for data."},
+					"without TLS, everyone who can reach the HTTP address, with admin rights. off: no one."},
 			{Name: "http-data", Value: enumVar(&c.HTTPData, "console", "console", "auto", "open", "off"),
-				Doc: "Who may read and write keys at the HTTP address. console: the callers that the setting console admits. auto, " +
-					"open and off have the same meaning as in that setting. Use off if a proxy on this machine forwards only metrics " +
-					"or the console."},
+				Doc: "Who may read and write keys at the HTTP address. auto, open and off have the same meaning as in the setting " +
+					"console. console: off if the console is off, and otherwise auto. Use off if a proxy on this machine forwards " +
+					"only metrics or the console."},
 			{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""),
 				Doc: "Host name that clients use to reach the HTTP address when console or http-data is set to open. Set it if it " +
 					"differs from the host in --http and --advertise."},

@@ -20,11 +20,12 @@ import (
 	"github.com/shardd/shardd/node"
 )
 
-func TestDataIsOpenToTheSameCallersAsTheConsole(t *testing.T) {
+func TestEachModeAdmitsTheSameCallersToDataAsToTheConsole(t *testing.T) {
 	callers := []string{"Host: localhost", "X-Forwarded-For: 192.0.2.1", "Host: 192.0.2.7", "Host: db.example", "Host: rebound.example"}
 	for mode, admitted := range map[string]int{"auto": 1, "open": 4, "off": 0} { // how many of the callers get in
 		t.Run(mode, func(t *testing.T) {
-			run(t, options{tune: func(c *node.Config) { c.Console = node.Console{Mode: mode, Host: "db.example"} }}, func(t *testing.T, s *server) {
+			inMode := func(c *node.Config) { c.Console, c.HTTPData = node.Console{Mode: mode, Host: "db.example"}, mode }
+			run(t, options{tune: inMode}, func(t *testing.T, s *server) {
 				for i, header := range callers {
 					for _, line := range []string{"PUT /v1/kv/a", "GET /v1/kv/a", "GET /v1/kv"} {
 						if i < admitted {

@@ -47,8 +47,8 @@ func TestDataHasASettingOfItsOwn(t *testing.T) {
 		console, data          string
 		page, local, elsewhere int // the page is requested from elsewhere
 	}{
-		{"open", "off", 200, 403, 403}, {"open", "auto", 200, 200, 403}, {"open", "console", 200, 200, 200},
-		{"off", "auto", 404, 200, 403}, {"auto", "open", 403, 200, 200}, {"off", "console", 404, 403, 403},
+		{"open", "off", 200, 403, 403}, {"open", "auto", 200, 200, 403}, {"open", "console", 200, 200, 403},
+		{"off", "auto", 404, 200, 403}, {"auto", "open", 403, 200, 200}, {"off", "console", 404, 403, 403}, {"open", "", 200, 200, 403},
 	} {
 		t.Run(c.console+" "+c.data, func(t *testing.T) {
 			run(t, options{tune: func(cfg *node.Config) { cfg.Console.Mode, cfg.HTTPData = c.console, c.data }}, func(t *testing.T, s *server) {
