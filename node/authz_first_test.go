@@ -53,8 +53,8 @@ func TestAMemberHasTheFirstAccessDocumentWheneverItIsKilled(t *testing.T) {
 					}
 				}
 			}
-			for _, p := range ps {
-				if p.name == "3" {
+			for i, p := range ps {
+				if i == 2 {
 					p.join = addrs(ps[:1])
 				}
 				p.start()
