@@ -144,6 +144,19 @@ func TestAScriptDestroysAKeyspaceOnlyOnRequest(t *testing.T) {
 	})
 }
 
+func TestATransactionDeletesEveryKeyOnlyOnRequest(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		u := newKeyspaceUser(t, 1)
+		for _, step := range [][]string{{"del-prefix", ""}, {"del-range", "", ""}} {
+			u.run("txn --hex put 00 01 put ffff 02", 0, "committed")
+			u.run("txn --dry-run", cli.ExitUsage, "the delete is unbounded: pass --yes", step...)
+			u.run("txn", cli.ExitUsage, "the delete is unbounded: pass --yes", step...)
+			u.run("txn --yes", 0, "committed", step...)
+			u.run("txn --hex if-absent 00 if-absent ffff", 0, "all conditions hold")
+		}
+	})
+}
+
 func TestInitLeavesNoEndpointOut(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		s := newSite(t)

@@ -224,6 +224,9 @@ func (s txnStep) addTo(b *client.Batch) {
 		if len(last) == 0 {
 			last = nil
 		}
+		if len(key) == 0 && last == nil { // the client refuses a range without bounds, but the user has passed --yes
+			key = []byte{0} // the lowest key
+		}
 		b.DeleteRange(key, last)
 	}
 }
