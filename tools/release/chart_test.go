@@ -54,14 +54,15 @@ tls: {secret: nodes, adminSecret: admin}
 etcd: {enabled: true, keyspace: prod, advertise: "$(POD_NAME).example.com:12379"}
 backup: {url: nightly, claim: shared, keySecret: keys, cron: "30 2 * * *", incremental: true, continuous: true, keep: 14}`,
 		has: []string{"--tls-cert=", "--etcd-keyspace=prod", "--etcd-advertise=$(POD_NAME).example.com:12379", `"keyspace","create","prod"`,
-			"--backup-dir=", "--backup-key-file=", `"nightly","--cron=30 2 * * *","--keep=14","--incremental","--continuous"`}},
+			"--backup-dir=", "--backup-key-file=", `"nightly","--cron=30 2 * * *","--keep=14","--incremental=true","--continuous=true"`}},
 	{name: "S3", values: `
 etcd: {enabled: true, keyspace: ""}
 backup:
   url: s3://bucket/prod
   s3: {endpoint: "https://s3.example.com", region: north, credentialsSecret: s3, caSecret: s3-ca}`,
-		has:   []string{"--backup-s3-endpoint=https://s3.example.com", "--backup-s3-region=north", "--backup-s3-credentials-file=", "--backup-s3-ca="},
-		lacks: []string{"--etcd-keyspace", `"keyspace"`, "--incremental", "--backup-dir"}},
+		has: []string{"--backup-s3-endpoint=https://s3.example.com", "--backup-s3-region=north", "--backup-s3-credentials-file=", "--backup-s3-ca=",
+			`"--incremental=false","--continuous=false"`},
+		lacks: []string{"--etcd-keyspace", `"keyspace"`, "--backup-dir"}},
 	{name: "restore with a role", values: `
 serviceAccountName: writer
 settings: {backup-s3-auth: web-identity}

@@ -21,9 +21,10 @@ container of its own. All commands are idempotent, and Kubernetes repeats those 
 {{- end }}
 {{- with .Values.backup }}
   {{- if .url }}
+    {{- /* A schedule keeps what the command does not name, so a value that is false needs its flag too. */}}
     {{- $args := list "backup" "schedule" "set" $name .url (print "--cron=" .cron) (print "--keep=" (int .keep)) }}
-    {{- if .incremental }}{{ $args = append $args "--incremental" }}{{ end }}
-    {{- if .continuous }}{{ $args = append $args "--continuous" }}{{ end }}
+    {{- $args = append $args (print "--incremental=" (not (not .incremental))) }}
+    {{- $args = append $args (print "--continuous=" (not (not .continuous))) }}
     {{- $_ := set $commands "backup" (concat $args $connect) }}
   {{- end }}
 {{- end -}}
