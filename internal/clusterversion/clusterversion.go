@@ -43,7 +43,9 @@ const (
 	// Stores record a ceiling of versions, and exchange it in beats of store liveness and in votes.
 	// An import of a keyspace can follow its source. Certificates may name a pod, and the meta shard and fences record when they were issued.
 	V7 Version = 7
-	// V8 brings the records that keep the defaults safe.
+	// V8 means that a restore closes its target to clients. Replays begin and end a restore in a shard, whose applied state lists the
+	// closed keys. The restore's own scans have a tag that lets them read those keys. The meta shard has a record for each unfinished
+	// restore, and the record of a standby has a stage.
 	V8 Version = 8
 
 	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous
