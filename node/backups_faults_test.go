@@ -213,3 +213,30 @@ func TestACopyDeletesNoBackupOfItsOriginal(t *testing.T) {
 		wantErrorWith(t, "a restore without an id", err, "of its copy")
 	})
 }
+
+func TestAJobThatFailsAfterItsManifestIsNoCopy(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startS3Cluster(t, "p", new(s3test.Server))
+		var stored bool
+		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			if stored {
+				return denyAll(w, r, key)
+			}
+			stored = r.Method == http.MethodPut && strings.HasSuffix(key, "manifest.json")
+			if stored {
+				denyAll(w, r, key) // the service stores the object all the same
+			}
+			return false
+		})
+		job := testutil.Result(c.admin.CreateBackup(testContext(t), &pb.BackupSpec{Url: s3URL}))(t)
+		job = testutil.Result(c.admin.WaitBackup(t.Context(), job.Id, nil))(t)
+		if job.State != pb.BackupState_BACKUP_STATE_FAILED {
+			t.Fatal(job)
+		}
+		c.s3.SetHook(nil)
+		c.backUp(&pb.BackupSpec{})
+		if list := c.list(); len(list) != 2 || list[1].Branch != "" {
+			t.Errorf("the backups are %v, want two without a branch", list)
+		}
+	})
+}

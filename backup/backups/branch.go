@@ -27,13 +27,20 @@ import (
 // branch returns the branch of the cluster's new backups.
 func (c catalog) branch() backup.Branch { return backup.Branch{ID: c.Branch, Parent: c.ParentBranch} }
 
-// mayHaveMade is false only for a backup that is known to come from another writer. A copy may finish a job that fails here.
+// mayHaveMade is false for a backup that no job has finished, although the catalog would list that job.
 func (c catalog) mayHaveMade(id string) bool {
 	if len(c.Jobs) == 0 || id < c.Jobs[0].Id {
 		return true
 	}
 	state := c.job(id).GetState()
 	return state == finishing || state == done
+}
+
+// isForeign reports whether a backup is known to come from another writer. A job may fail after it has stored its manifest, for
+// example if the response is lost. A copy may also finish a job that fails here, but does so from another view.
+func (c catalog) isForeign(m *backup.Manifest) bool {
+	j := c.job(m.ID)
+	return !c.mayHaveMade(m.ID) && (j == nil || !isOfView(m, j.Progress.GetViewId()))
 }
 
 // checkBranch returns the cluster's branch. It begins a new one if any of the listed backups shows a second writer of the present one.
@@ -65,7 +72,7 @@ func (s *Service) checkBranch(ctx context.Context, st backup.Storage, ids []stri
 	err = s.update(ctx, func(c catalog) error { // a job may have finished since the first read
 		foreign = ""
 		for id, m := range manifests {
-			if !c.mayHaveMade(id) && m.Origin.InitMS == unixMS(created) && m.Branch.Meets(c.Branch) {
+			if c.isForeign(m) && m.Origin.InitMS == unixMS(created) && m.Branch.Meets(c.Branch) {
 				foreign = max(foreign, id)
 			}
 		}

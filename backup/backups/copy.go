@@ -54,7 +54,7 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	}
 	st := backup.WithKey(location, c.Snapshot().KeyId)
 	if c.Snapshot().ViewId != "" { // an earlier attempt may have come to its end, and no object is written twice
-		if m, err := backup.ReadProgress(ctx, st, c.claimed.Id); err == nil && c.isOwn(m) {
+		if m, err := backup.ReadProgress(ctx, st, c.claimed.Id); err == nil && isOfView(m, c.Snapshot().ViewId) {
 			c.Update(func(p *pb.BackupProgress) { p.ShardsDone, p.Rows, p.Bytes = p.Shards, uint64(m.Rows), uint64(m.Bytes) })
 			return nil
 		}

@@ -190,7 +190,7 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 	switch {
 	case err != nil:
 		return err
-	case !j.isOwn(m):
+	case !isOfView(m, j.Snapshot().ViewId):
 		return invalid("a previous coordinator or a copy of the cluster overwrote the list of files: run the backup again")
 	case missing:
 		return backup.WriteManifest(ctx, st, m)
@@ -198,9 +198,9 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 	return nil
 }
 
-// isOwn reports whether a manifest is complete, and of the job's view. A copy of the cluster may run a job with the same id.
-func (j *job) isOwn(m *backup.Manifest) bool {
-	return !m.Finished.IsZero() && len(m.Shards) > 0 && m.Shards[0].View == j.Snapshot().ViewId
+// isOfView reports whether a manifest is complete, and of a job's view. A copy of the cluster may run a job with the same id.
+func isOfView(m *backup.Manifest, view string) bool {
+	return !m.Finished.IsZero() && len(m.Shards) > 0 && m.Shards[0].View == view
 }
 
 func (j *job) end(ctx context.Context, state pb.BackupState, failure error) error {
