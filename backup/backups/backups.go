@@ -107,7 +107,7 @@ type Config struct {
 	ArchiveInterval time.Duration
 	// Standby is restore.Status.
 	Standby func(context.Context, placement.KV) (*pb.ReplayState, error)
-	// Restores is restore.Unfinished. If it is nil, BackupStatus shows no restores.
+	// Restores is restore.Unfinished.
 	Restores func(context.Context, placement.KV) ([]*pb.ReplayState, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID

@@ -333,6 +333,10 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 		present = slices.DeleteFunc(present, func(b *pb.BackupInfo) bool { return h.HasBase(b.Id) })
 	}
 	gone = append(gone, p.expiredOf(current, continued, sc, present)...)
+	gone, err := p.withoutRestoring(ctx, gone)
+	if err != nil {
+		return err
+	}
 	for _, b := range gone {
 		if b.Error != "" {
 			continue
@@ -344,6 +348,18 @@ func (p *pruner) expire(ctx context.Context, sc *pb.BackupSchedule) error {
 	}
 	p.backups = slices.DeleteFunc(p.backups, func(b *pb.BackupInfo) bool { return slices.Contains(gone, b) })
 	return p.prune(ctx, append(managed, continued...))
+}
+
+// withoutRestoring leaves out the backups of unfinished restores, however long those have been stopped. The later backups have only
+// the rows that were restored so far.
+func (p *pruner) withoutRestoring(ctx context.Context, list []*pb.BackupInfo) ([]*pb.BackupInfo, error) {
+	restores, err := p.s.cfg.Restores(ctx, p.s.cfg.Meta)
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(list, func(b *pb.BackupInfo) bool {
+		return slices.ContainsFunc(restores, func(r *pb.ReplayState) bool { return r.BackupId == b.Id })
+	}), nil
 }
 
 // expiredOf returns the expired backups of a timeline and of those that it continues. h may be nil. A base that cannot be read counts

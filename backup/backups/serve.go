@@ -215,7 +215,7 @@ func (s *Service) BackupStatus(ctx context.Context, _ *pb.BackupStatusRequest) (
 	if err == nil {
 		resp.Catalog.Standby, err = s.cfg.Standby(ctx, s.cfg.Meta)
 	}
-	if err == nil && s.cfg.Restores != nil {
+	if err == nil {
 		resp.Catalog.Restores, err = s.cfg.Restores(ctx, s.cfg.Meta)
 	}
 	return resp, err

@@ -91,14 +91,26 @@ func (j *job) resumeClosed(ctx context.Context) (err error) {
 
 func (j *job) isComplete() bool { return j.closed.GetStage() == stageComplete }
 
-// whileClosed closes the target, runs fill, and opens the target if that succeeds.
-func (j *job) whileClosed(ctx context.Context, fill func() error) error {
-	spans := closable(without(j.target, j.excluded))
-	if len(spans) == 0 {
-		return fill()
+// keysToClose returns the keys that this call closes, after checkTarget. It adds a note if the cluster cannot close keys yet.
+//
+// An earlier call may have left rows in keys that are open, because it ran at version 7 or failed after it had opened the target.
+// Clients may have written among those rows. These keys stay open, so that abandoning the restore does not delete such writes.
+func (j *job) keysToClose() wire.Spans {
+	spans := without(j.target, j.excluded)
+	if j.closed == nil && !j.req.Resume { // with Resume, the caller vouches that no client has written
+		spans = j.todo(j.target)
 	}
-	if !j.cfg.Gate.Allows(clusterversion.V8) {
+	spans = closable(spans)
+	if len(spans) > 0 && j.closed == nil && !j.cfg.Gate.Allows(clusterversion.V8) {
 		j.addNote("clients can use the target during a restore until the cluster's upgrade is finalized: see `shardctl upgrade status`")
+		return nil
+	}
+	return spans
+}
+
+// whileClosed closes some keys of the target, runs fill, and opens them if that succeeds.
+func (j *job) whileClosed(ctx context.Context, spans wire.Spans, fill func() error) error {
+	if len(spans) == 0 {
 		return fill()
 	}
 	isNew := j.closed == nil

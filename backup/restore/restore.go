@@ -220,6 +220,7 @@ func (j *job) run(ctx context.Context) error {
 	if err := j.checkTarget(ctx); err != nil {
 		return err
 	}
+	toClose := j.keysToClose()
 	if j.req.DryRun {
 		return j.retry(ctx, func() error { return j.rehearse(ctx) })
 	}
@@ -230,7 +231,7 @@ func (j *job) run(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := j.whileClosed(ctx, func() error { return j.load(ctx, s) }); err != nil || len(s.added)+len(s.replacing) == 0 {
+	if err := j.whileClosed(ctx, toClose, func() error { return j.load(ctx, s) }); err != nil || len(s.added)+len(s.replacing) == 0 {
 		return err
 	}
 	var prepared []*replacing
