@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate test-console test-s3 test-etcd-programs test-etcd test-languages test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-languages test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-http bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -28,9 +28,16 @@ build: ## ./shardd and ./shardctl
 test-race: ## the race detector on all packages; needs a C compiler
 	CGO_ENABLED=1 go test -race -short -tags invariants,pebblegozstd -cpu 1 -timeout 1h ./...
 
+# These two patch Go's runtime, so that a seed decides every event. They run the simulator, unless PACKAGE and TEST name another test.
+REPLAY = $(QUICK) go run ./e2e/replay $(if $(PACKAGE),-package $(PACKAGE)) $(if $(TEST),-test '$(TEST)')
+
 MINUTES = 10
-simulate: ## random clusters under random faults, in virtual time, for MINUTES of real time
-	SHARDD_TORTURE=$(MINUTES) go test -tags invariants -count 1 -timeout 0 -v -run TestSimulation ./e2e/simulator
+simulate: ## new seeds of random clusters under random faults, in virtual time, for MINUTES of real time
+	$(REPLAY) -minutes $(MINUTES)
+
+RUNS = 1
+replay: ## the run of SEED again, event for event; with RUNS=10, how many of ten runs are equal; SEED may be a list
+	$(REPLAY) -runs $(RUNS) -- $(SEED)
 
 test-console: ## the web console in Chromium, with screenshots in build/console; a few minutes
 	go test -C node/internal/port/console/browser -count 1 -v .

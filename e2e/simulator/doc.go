@@ -4,8 +4,8 @@
 // production timeouts, and run on the machines of internal/test/testcluster. The workloads of e2e/workload check safety. After the
 // faults have ended, the simulator checks that the cluster makes progress and returns to its baseline.
 //
-// A seed does not fix the order in which goroutines run, nor Raft's election timeouts. It makes a failure likely to happen
-// again, not certain.
+// Under make replay and make simulate, a seed fixes every event (internal/test/replay). Under plain go test, it fixes neither the
+// order in which goroutines run nor Raft's election timeouts, so a failure is only likely to happen again.
 //
 // # Seeds
 //

@@ -1,74 +1,28 @@
 package simulator
 
 import (
-	"encoding/json"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/test/replay"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
-// removalLimit is for how long the simulator may look for one removed rule.
-const removalLimit = 5 * time.Minute
+const (
+	// removalLimit is for how long the simulator may look for one removed rule.
+	removalLimit = 5 * time.Minute
+	// replays is how often the seed that has found a removed rule must fail again in the same way.
+	replays = 10
+)
 
-// apply returns the edited sources by their absolute paths.
-func (r *removedRule) apply() (map[string]string, error) {
-	sources := map[string]string{}
+func (r *removedRule) sourceEdits() (edits []replay.Edit) {
 	for _, e := range r.edits {
-		path, err := filepath.Abs(filepath.Join("..", "..", e.file))
-		if err != nil {
-			return nil, err
-		}
-		if _, ok := sources[path]; !ok {
-			text, err := os.ReadFile(path)
-			if err != nil {
-				return nil, err
-			}
-			sources[path] = string(text)
-		}
-		if n := strings.Count(sources[path], e.old); n != 1 {
-			return nil, fmt.Errorf("%s has %q %d times: change rules_test.go so that it removes %s from today's code", e.file, e.old, n, r.code)
-		}
-		sources[path] = strings.Replace(sources[path], e.old, e.new, 1)
+		edits = append(edits, replay.Edit{File: e.file, Old: e.old, New: e.new})
 	}
-	return sources, nil
-}
-
-// build compiles the simulator against the product without the rule. The checkout stays as it is.
-func (r *removedRule) build(t *testing.T) (binary string) {
-	sources, err := r.apply()
-	if err != nil {
-		t.Fatal(err)
-	}
-	dir := t.TempDir()
-	write := func(name, text string) string {
-		path := filepath.Join(dir, name)
-		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-		return path
-	}
-	overlay := struct{ Replace map[string]string }{map[string]string{}}
-	for path, text := range sources {
-		overlay.Replace[path] = write(fmt.Sprint(len(overlay.Replace), ".go"), text)
-	}
-	text, err := json.Marshal(overlay)
-	if err != nil {
-		t.Fatal(err)
-	}
-	binary = filepath.Join(dir, "simulator.test")
-	args := []string{"test", "-c", "-vet=off", "-overlay", write("overlay.json", string(text)), "-o", binary}
-	// The other kinds are judged from the outside, so they can use the packages that are already compiled.
-	if !r.inFleet && !r.inCopies && !r.inSkews && !r.inClocks {
-		args = append(args, "-tags=invariants")
-	}
-	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
-	}
-	return binary
+	return edits
 }
 
 // seeds returns a series of the seeds that can find the rule.
@@ -92,20 +46,22 @@ func (r *removedRule) seeds() (first, step int64) {
 
 func TestTheEditsThatRemoveRulesFitTheCode(t *testing.T) {
 	for _, r := range removedRules() {
-		if _, err := r.apply(); err != nil {
-			t.Error(err)
+		if _, err := replay.Apply(filepath.Join("..", ".."), r.sourceEdits()); err != nil {
+			t.Errorf("%v: change rules_test.go so that it removes %s from today's code", err, r.code)
 		}
 	}
 }
 
-// TestARemovedRuleIsFound tests the simulator itself. Read the failure that it logs for each rule: it must be the rule's.
+// TestARemovedRuleIsFound tests the simulator itself, and that its failures replay.
+// Read the failure that it logs for each rule: it must be the rule's.
 func TestARemovedRuleIsFound(t *testing.T) {
 	if os.Getenv("SHARDD_E2E") != "long" {
 		t.Skip("builds the product once for each rule; set SHARDD_E2E=long")
 	}
 	for _, r := range removedRules() {
 		t.Run(r.code, func(t *testing.T) {
-			binary := r.build(t)
+			binary := filepath.Join(t.TempDir(), "simulator.test")
+			testutil.Must(t, replay.Build(replay.DefaultPackage, binary, r.sourceEdits()...))
 			t.Setenv("TMPDIR", t.TempDir()) // for the logs of the failed simulations
 			first, step := r.seeds()
 			sum, failures := search(t.Context(), binary, first, step, time.Now().Add(removalLimit))
@@ -113,11 +69,18 @@ func TestARemovedRuleIsFound(t *testing.T) {
 				t.Fatalf("%s This is not found in %s of cluster time.", r.what, sum.ClusterTime.Round(time.Minute))
 			}
 			for _, f := range failures {
-				if strings.Contains(f.output, hangMark) {
-					t.Fatalf("seed %d hangs, which says nothing about the rule:\n%s", f.seed, f.output)
+				if strings.Contains(f.Output, hangMark) {
+					t.Fatalf("seed %d hangs, which says nothing about the rule:\n%s", f.seed, f.Output)
 				}
 			}
-			t.Logf("%s\nFound after %d clean seeds, by seed %d:\n%s", r.what, sum.seeds, failures[0].seed, failures[0].cause())
+			found := failures[0]
+			t.Logf("%s\nFound after %d clean seeds, by seed %d:\n%s", r.what, sum.seeds, found.seed, found.cause())
+			results, equal := caseOf(found.seed).Repeat(t.Context(), binary, replays)
+			if equal < replays || results[0].Digest != found.Digest {
+				t.Fatalf("the failure does not repeat: %d of %d replays are equal; the first has the digest %s, want %s",
+					equal, replays, results[0].Digest, found.Digest)
+			}
+			t.Logf("%d of %d replays fail in the same way", equal, replays)
 		})
 	}
 }

@@ -1,15 +1,14 @@
 package simulator
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"runtime"
 	"runtime/debug"
 	"slices"
@@ -20,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/internal/test/replay"
 	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
@@ -82,8 +82,7 @@ func runSeeds(t *testing.T, first, step int64) {
 	}
 	sum, failures := search(t.Context(), os.Args[0], first, step, end)
 	for _, f := range failures {
-		t.Errorf("%s\nSeed %d has failed (%v):\n%s\nRepeat it with: SHARDD_SEED=%d go test -count 10 -failfast -run TestSimulation ./e2e/simulator",
-			f.output, f.seed, f.err, f.cause(), f.seed)
+		t.Errorf("%s\nSeed %d has failed (%v):\n%s\n%s", f.Output, f.seed, f.Err, f.cause(), caseOf(f.seed).Advice())
 	}
 	t.Log(sum)
 	for name, n := range sum.Operations {
@@ -95,14 +94,17 @@ func runSeeds(t *testing.T, first, step int64) {
 
 // failure is a simulation that has failed.
 type failure struct {
-	seed   int64
-	err    error
-	output string
+	seed int64
+	replay.Result
+}
+
+func caseOf(seed int64) replay.Case {
+	return replay.Case{Package: replay.DefaultPackage, Test: replay.DefaultTest, Seed: seed}
 }
 
 // cause returns the first lines of the first failure or panic.
 func (f *failure) cause() string {
-	lines := strings.Split(f.output, "\n")
+	lines := strings.Split(f.Output, "\n")
 	first := max(0, slices.IndexFunc(lines, func(line string) bool {
 		return strings.Contains(line, failureMark) || strings.HasPrefix(line, "panic: ") || strings.HasPrefix(line, "fatal error: ")
 	}))
@@ -145,22 +147,21 @@ func search(ctx context.Context, binary string, first, step int64, end time.Time
 // runInChild runs a seed in a process of its own. So a panic or a hang cannot hide the seed and the timeline, and the CPU time
 // and the goroutines of one simulation can be counted.
 func runInChild(ctx context.Context, binary string, seed int64) (r result, cpu time.Duration, _ *failure) {
-	cmd := exec.CommandContext(ctx, binary, "-test.run=^TestSimulation$", "-test.v")
-	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", seed), "SHARDD_TORTURE=")
-	out, err := cmd.CombinedOutput()
-	if err == nil {
-		_, text, _ := bytes.Cut(out, []byte(resultMark))
-		err = json.NewDecoder(bytes.NewReader(text)).Decode(&r)
+	run := caseOf(seed).Run(ctx, binary, io.Discard)
+	if run.Err == nil {
+		_, text, _ := strings.Cut(run.Output, resultMark)
+		run.Err = json.NewDecoder(strings.NewReader(text)).Decode(&r)
 	}
-	if err != nil {
-		return r, 0, &failure{seed, err, string(out)}
+	if run.Err != nil {
+		return r, 0, &failure{seed, run}
 	}
-	return r, cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(), nil
+	return r, run.CPU, nil
 }
 
 // runSeed runs one simulation in this process. If it fails, the log of the nodes stays in a file.
 func runSeed(t *testing.T, seed int64) {
 	// One thread is much cheaper, because idle threads spin. Two threads find races that one cannot.
+	// The runtime of make replay ignores the number.
 	threads := 1
 	if seed%4 == 0 {
 		threads = 2
@@ -172,7 +173,10 @@ func runSeed(t *testing.T, seed int64) {
 		t.Fatal(err)
 	}
 	defer func() {
-		if file.Close(); !t.Failed() {
+		file.Close()
+		if t.Failed() {
+			t.Log(caseOf(seed).Advice())
+		} else {
 			os.Remove(file.Name())
 		}
 	}()

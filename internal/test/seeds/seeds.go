@@ -11,12 +11,15 @@ import (
 	"flag"
 	"fmt"
 	"hash/fnv"
+	"io"
 	"math/rand/v2"
 	"os"
 	"strconv"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/test/replay"
 )
 
 // spare is how many seeds may be drawn beyond those asked for. If they do not suffice either, the test has lost its grip.
@@ -111,9 +114,27 @@ func Until(t *testing.T, n int, lacks func() string, f func(t *testing.T, seed i
 		}
 		end = time.Now().Add(time.Duration(minutes * float64(time.Minute)))
 	}
+	if replay.Patched && !end.IsZero() {
+		searchInChildren(t, seed, end)
+		return
+	}
 	if why := draw(seed, n, end, lacks, func(seed int64) (string, bool) { return run(t, seed, f) }); why != "" {
 		t.Errorf("too little happens to prove anything, even with %d more seeds: %s", spare, why)
 	}
+}
+
+// searchInChildren runs the test with the seeds from seed upwards until the end or a failure. Each seed gets a process of its own,
+// because only such a run can be replayed.
+func searchInChildren(t *testing.T, seed int64, end time.Time) {
+	t.Helper()
+	passed := 0
+	for c := replay.Here(t.Name(), seed); passed == 0 || time.Now().Before(end); c.Seed++ {
+		if r := c.Run(t.Context(), os.Args[0], io.Discard); r.Err != nil {
+			t.Fatalf("%s\nSeed %d has failed (%v) after %d clean seeds.\n%s", r.Output, c.Seed, r.Err, passed, c.Advice())
+		}
+		passed++
+	}
+	t.Logf("%d seeds have passed", passed)
 }
 
 // run returns why the seed does not count, if so, and whether it has passed.

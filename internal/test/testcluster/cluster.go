@@ -3,7 +3,7 @@
 //
 // Inside Run, time is virtual. It advances only when every goroutine waits, so nodes keep their production timeouts, a
 // minute passes in a fraction of a second, and a busy machine causes no election. The order in which goroutines run stays
-// random.
+// random, except under make replay.
 //
 // Virtual time also stands still while a goroutine spins, makes a system call or waits for a mutex. A test that stalls a
 // disk, holds a lock of the product or needs real TCP therefore uses the same machines outside Run, on the real clock.
