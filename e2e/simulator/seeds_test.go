@@ -98,9 +98,7 @@ type failure struct {
 	replay.Result
 }
 
-func caseOf(seed int64) replay.Case {
-	return replay.Case{Package: replay.DefaultPackage, Test: replay.DefaultTest, Seed: seed}
-}
+func caseOf(seed int64) replay.Case { return replay.Here(replay.DefaultTest, seed) }
 
 // cause returns the first lines of the first failure or panic.
 func (f *failure) cause() string {

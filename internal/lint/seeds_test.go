@@ -11,8 +11,9 @@ import (
 	"testing"
 )
 
-// ownSeeds are the directories whose tests need not follow package seeds: measurements, the simulator, and the comparison with etcd.
-var ownSeeds = []string{"bench/", "tools/", "e2e/simulator/", "e2e/etcd/", "internal/test/seeds/"}
+// ownSeeds are the directories whose tests need not follow package seeds: measurements, the simulator, the comparison with etcd,
+// and the test that a replay seeds the global generator.
+var ownSeeds = []string{"bench/", "tools/", "e2e/simulator/", "e2e/etcd/", "internal/test/seeds/", "internal/test/replay/testdata/"}
 
 var seedFromTime = regexp.MustCompile(`(?i)(seed\w* :?= |rand\.New\w*\().*time\.Now\(\)`)
 

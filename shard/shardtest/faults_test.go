@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"path"
 	"reflect"
 	"slices"
 	"strings"
@@ -19,7 +18,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/test/replay"
 	"github.com/shardd/shardd/internal/test/seeds"
 	"github.com/shardd/shardd/internal/test/simnet"
 	"github.com/shardd/shardd/internal/wire"
@@ -52,11 +50,6 @@ func (how course) keys() int {
 
 // run runs the course with a seed, checks the outcome and returns the stopped cluster.
 func (how course) run(t *testing.T, seed int64) *live {
-	defer func() {
-		if t.Failed() {
-			t.Log(replay.Here(path.Dir(t.Name()), seed).Advice()) // t is the subtest of the seed
-		}
-	}()
 	c := &live{seed: seed, how: how}
 	c.mu.rng, c.mu.counts = rand.New(rand.NewPCG(uint64(seed), 4)), map[string]int{}
 	synctest.Test(t, c.run)

@@ -1,6 +1,7 @@
 package replay
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -34,9 +35,13 @@ type Case struct {
 	Seed    int64
 }
 
-// Here returns the case of a test in the running test binary.
+// testVariable tells a process which test Run has asked for.
+const testVariable = "SHARDD_REPLAYED_TEST"
+
+// Here returns the case of a test in the running test binary. If Run has started the process for a test with several subtests, the
+// case is that whole test, because each subtest affects the later ones.
 func Here(test string, seed int64) Case {
-	c := Case{Package: ".", Test: test, Seed: seed}
+	c := Case{Package: ".", Test: cmp.Or(os.Getenv(testVariable), test), Seed: seed}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		c.Package += strings.TrimSuffix(strings.TrimPrefix(info.Path, module), ".test")
 	}
@@ -90,7 +95,7 @@ func (c Case) Run(ctx context.Context, binary string, live io.Writer) Result {
 	}
 	var out strings.Builder
 	cmd := exec.CommandContext(ctx, binary, "-test.run="+c.Pattern(), "-test.v")
-	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", c.Seed), "SHARDD_TORTURE=", "TMPDIR="+tmp, "GOTMPDIR=")
+	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", c.Seed), "SHARDD_TORTURE=", testVariable+"="+c.Test, "TMPDIR="+tmp, "GOTMPDIR=")
 	cmd.Stdout = io.MultiWriter(&out, live)
 	cmd.Stderr = cmd.Stdout
 	err = cmd.Run()
@@ -105,7 +110,7 @@ func (c Case) Run(ctx context.Context, binary string, live io.Writer) Result {
 		return r
 	}
 	r.Err = os.RemoveAll(tmp)
-	if !strings.Contains(r.Output, "--- PASS: "+c.Test+" ") {
+	if !strings.Contains(r.Output, "--- PASS: "+strings.ReplaceAll(c.Test, " ", "_")+" ") {
 		r.Err = errors.New(c.Package + " has skipped " + c.Test + ", or has no such test")
 	}
 	return r

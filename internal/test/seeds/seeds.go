@@ -145,6 +145,9 @@ func run(t *testing.T, seed int64, f func(t *testing.T, seed int64)) (why string
 		name = t.Name()
 		f(t, seed)
 	})
+	if !passed {
+		t.Log(replay.Here(t.Name(), seed).Advice())
+	}
 	if v, ok := uneventful.LoadAndDelete(name); ok {
 		why = v.(string)
 	}
