@@ -11,6 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
@@ -180,8 +184,9 @@ func BenchmarkRead(b *testing.B) {
 }
 
 // BenchmarkRoundTrip is what a client sees of a node in the same process: loopback gRPC, one replica.
+// The unary calls pass the node's own router.
 func BenchmarkRoundTrip(b *testing.B) {
-	db := startLoneNode(b)
+	db, kv := startLoneNode(b)
 	ctx := context.Background()
 	value := benchValueOf(rand.New(rand.NewPCG(1, 1)))
 	key := func(n int) []byte { return fmt.Appendf(nil, "user%06d", n) }
@@ -194,6 +199,9 @@ func BenchmarkRoundTrip(b *testing.B) {
 		for name, do := range map[string]func(n int) error{
 			"get": func(n int) error { _, err := db.All().Get(ctx, key(n)); return err },
 			"put": func(n int) error { _, err := db.All().Put(ctx, key(n), value); return err },
+
+			"unary-get": func(n int) error { _, err := kv.Get(ctx, &pb.GetRequest{Key: key(n)}); return err },
+			"unary-put": func(n int) error { _, err := kv.Put(ctx, &pb.PutRequest{Key: key(n), Value: value}); return err },
 		} {
 			b.Run(fmt.Sprintf("%s/clients=%d", name, clients), func(b *testing.B) {
 				b.SetBytes(benchValue)
@@ -220,8 +228,8 @@ func BenchmarkRoundTrip(b *testing.B) {
 	}
 }
 
-// startLoneNode starts a cluster of one node and returns a client of it.
-func startLoneNode(b *testing.B) *client.DB {
+// startLoneNode starts a cluster of one node and returns a Go client and a plain gRPC client of it.
+func startLoneNode(b *testing.B) (*client.DB, pb.KVServiceClient) {
 	b.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	n, err := node.New(node.Config{DataDir: b.TempDir(), Listen: "127.0.0.1:0", Version: "bench",
@@ -260,5 +268,10 @@ func startLoneNode(b *testing.B) *client.DB {
 			b.Error(err)
 		}
 	})
-	return db
+	conn, err := grpc.NewClient(n.Addr(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		b.Fatal(err)
+	}
+	b.Cleanup(func() { _ = conn.Close() })
+	return db, pb.NewKVServiceClient(conn)
 }
