@@ -156,7 +156,8 @@ func (m *member) wireRouting() {
 		Sessions: true, CrossShard: true,
 	})
 	m.batches = txn.New(txn.Config{Node: m.self, Store: m.store, Router: m.router, Clock: m.clock, Logger: m.log, Registerer: n.reg})
-	metaKV.Router, m.local.Batches = m.router, m.batches
+	metaKV.Router = m.router
+	m.local.SetCoordinator(m.batches)
 
 	m.served = serve.Member{Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Batches: m.batches}
 	m.events = &eventlog.Log{KV: metaKV, Dir: m.dir, Gate: m.gate, Clock: m.clock, Logger: m.log}

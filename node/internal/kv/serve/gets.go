@@ -26,16 +26,16 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 		}
 		at, timed := len(buf), sampleDue
 		if timed {
-			sample.began, sampleDue = st.srv.cfg.Clock.Boot(), false
+			sample.began, sampleDue = st.clock.Boot(), false
 		}
-		buf, p.done = st.m.Store.ReadNow(&p.op, buf, now)
+		buf, p.done = st.store.ReadNow(&p.op, buf, now)
 		if !p.done {
 			left++
 			continue
 		}
 		buf = st.shown(buf, at)
 		if timed {
-			sample.arrived, sample.ended = now, st.srv.cfg.Clock.Boot()
+			sample.arrived, sample.ended = now, st.clock.Boot()
 			st.nextGetSample = now + traceInterval
 		}
 		if len(buf) >= answerFrame {
@@ -61,7 +61,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 
 // readInto runs a Get that may run now, and appends its answer.
 func (st *opStream) readInto(op *wire.Op, buf []byte) []byte {
-	return st.shown(st.m.Store.Read(op, buf), len(buf))
+	return st.shown(st.store.Read(op, buf), len(buf))
 }
 
 // shown has the guard look at an answer that the store has encoded itself, from at on: if the shard has changed since the

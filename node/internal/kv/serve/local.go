@@ -2,7 +2,6 @@ package serve
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -24,22 +23,22 @@ import (
 type Sender struct {
 	// Tracer makes the spans of sampled local operations. It is set before the first Send; nil: tracing is off.
 	Tracer *Tracer
-	// Batches is set before the first Send too.
-	Batches Coordinator
 	// Scans schedules the scans of clients, and is set before the first Send too. If it is nil, they run at once.
 	Scans *scanqueue.Queue
 
+	backend
 	self  base.StoreID
-	store *shard.Store
 	mux   *router.Mux
-	clock clock.Clock
 	reads *readQueue
 }
 
 // NewSender returns the Sender of the node self.
 func NewSender(self base.StoreID, store *shard.Store, mux *router.Mux, c clock.Clock) *Sender {
-	return &Sender{self: self, store: store, mux: mux, clock: c, reads: &readQueue{}}
+	return &Sender{backend: backend{store: store, clock: c}, self: self, mux: mux, reads: &readQueue{}}
 }
+
+// SetCoordinator names the coordinator, which itself needs the router. It is called before the first Send.
+func (l *Sender) SetCoordinator(c Coordinator) { l.batches = c }
 
 // Wait waits for the local reads that go on, once the store has ended.
 func (l *Sender) Wait() { l.reads.running.Wait() }
@@ -52,7 +51,7 @@ func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 	l.dispatch(ctx, to, op, done)
 }
 
-func (l *Sender) dispatch(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (l *Sender) dispatch(ctx context.Context, to base.StoreID, op *wire.Op, done doneFunc) {
 	if f := fenceOf(ctx, op); f != nil {
 		l.sendFenced(ctx, f, to, op, done)
 		return
@@ -60,46 +59,21 @@ func (l *Sender) dispatch(ctx context.Context, to base.StoreID, op *wire.Op, don
 	l.send(ctx, to, op, done)
 }
 
-func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done doneFunc) {
 	if to != l.self {
 		l.mux.Send(ctx, to, op, done)
 		return
 	}
-	timeout := cmp.Or(time.Duration(op.Timeout)*time.Millisecond, defaultOpTimeout)
-	deadline := l.clock.Boot() + timeout
-	raw := op.Append(make([]byte, 0, op.Size()))
-	var stages *shard.Trace
+	r := reply{deadline: l.clock.Boot() + timeoutOf(op)}
 	if op.Trace != nil && l.Tracer != nil {
-		stages, done = l.traceLocal(op, done)
+		r.trace, done = l.traceLocal(op, done)
 	}
-	if op.Code == wire.OpTransact {
-		var own wire.Op
-		_, _, _ = wire.DecodeOp(raw, &own) // encoded here
-		own.Low = op.Low
-		coordinate(l.store, l.Batches, l.clock, own, clientOf(ctx), func(a wire.Answer) { done(a, nil) })
-		return
+	r.waiter = done
+	if !op.Code.IsWrite() {
+		read := l.newRead(op, r.deadline, done)
+		op, r.waiter = &read.op, read
 	}
-	if op.Code.IsWrite() {
-		l.store.Write([]shard.WriteRequest{{
-			Shard: op.Shard, Version: op.Version, Raw: raw, Deadline: deadline, Waiter: localWrite(done), Trace: stages, Low: op.Low,
-		}})
-		return
-	}
-	r := &localRead{l: l, deadline: deadline, done: done}
-	if _, _, err := wire.DecodeOp(raw, &r.op); err != nil {
-		done(wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}, nil)
-		return
-	}
-	r.op.Restoring = op.Restoring
-	if op.Owner != 0 && op.ReadsPage() && l.Scans != nil {
-		r.op.Owner, r.op.Low = op.Owner, op.Low
-		page := pageOf(l.store, &r.op, timeout)
-		page.Recoded, page.Read = true, r.runInTurn
-		r.page = &page
-	}
-	req := readRequest(&r.op, 0, deadline, r)
-	req.Trace = stages
-	l.store.ReadIndex([]shard.ReadRequest{req})
+	l.submitOne(ctx, *op, r)
 }
 
 // SendMany implements router.ManySender.
@@ -121,11 +95,6 @@ func (l *Sender) Cancel(to base.StoreID, req uint64) bool {
 	return to != l.self && l.mux.Cancel(to, req)
 }
 
-type localWrite func(wire.Answer, error)
-
-// Complete implements shard.Waiter.
-func (w localWrite) Complete(_ uint64, a wire.Answer) { w(a, nil) }
-
 // localRead is a read that waits for its confirmation. It then reads the engine on another goroutine, because Complete must not
 // block the worker of the store.
 type localRead struct {
@@ -133,7 +102,19 @@ type localRead struct {
 	op       wire.Op
 	page     *scanqueue.Page // nil for a get, and for a scan of the cluster itself
 	deadline time.Duration
-	done     func(wire.Answer, error)
+	done     doneFunc
+}
+
+func (l *Sender) newRead(op *wire.Op, deadline time.Duration, done doneFunc) *localRead {
+	r := &localRead{l: l, op: *op, deadline: deadline, done: done}
+	keys, n := slices.Concat(op.Key, op.Value), len(op.Key) // a Sender may not keep the caller's
+	r.op.Key, r.op.Value = keys[:n:n], keys[n:]
+	if op.Owner != 0 && op.ReadsPage() && l.Scans != nil {
+		page := pageOf(l.store, &r.op, timeoutOf(op))
+		page.Recoded, page.Read = true, r.runInTurn
+		r.page = &page
+	}
+	return r
 }
 
 // Complete implements shard.Waiter.
@@ -172,16 +153,17 @@ func (r *localRead) run() {
 // respond ends the read with an encoded response, or has it run again once a lock or an expired row is gone. It does not block.
 func (r *localRead) respond(buf []byte) {
 	var out wire.Answer
-	if _, err := wire.DecodeAnswer(bytes.Clone(buf), &out); err != nil {
+	if _, err := wire.DecodeAnswer(buf, &out); err != nil {
 		out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
 	}
+	out.Payload = bytes.Clone(out.Payload)
 	rpc.PutBuffer(buf)
 	if out.Flags&wire.FlagLocked == 0 {
 		r.done(out, nil)
 		return
 	}
 	r.op.NoteWait(&out)
-	r.l.store.AwaitLocks(&r.op, &out, readRequest(&r.op, 0, r.deadline, r))
+	r.l.store.AwaitLocks(&r.op, &out, readRequest(&r.op, reply{waiter: r, deadline: r.deadline}))
 }
 
 // readQueue runs confirmed reads. A new goroutine for each read would spend more time on growing its stack than on reading a cached
@@ -199,6 +181,10 @@ type readQueue struct {
 
 // runner is a confirmed read.
 type runner interface{ run() }
+
+type runFunc func()
+
+func (f runFunc) run() { f() }
 
 func (q *readQueue) add(r runner) {
 	q.mu.Lock()

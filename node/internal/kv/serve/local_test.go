@@ -6,10 +6,6 @@ import (
 	"testing/synctest"
 )
 
-type runFunc func()
-
-func (f runFunc) run() { f() }
-
 func TestNoLocalReadWaitsForAnother(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const reads = 100

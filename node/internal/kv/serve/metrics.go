@@ -64,16 +64,16 @@ func (st *opStream) meter() *traffic.Meter {
 }
 
 // countFrame counts the operations of a frame that were submitted. Batches over shards are timed, and count when they end.
-func (st *opStream) countFrame(in *inbound, refused, batches, fencedWrites int) {
+func (st *opStream) countFrame(in *inbound, refused, fencedWrites int) {
 	writes := len(in.writes) + fencedWrites
-	st.meter().Count(traffic.Read, len(in.ops)-writes-refused-batches)
+	st.meter().Count(traffic.Read, len(in.ops)-writes-refused-len(in.batches))
 	st.meter().Count(traffic.Write, writes)
 }
 
-// timeBatch returns the function that completes a batch over shards, which arrived at the given time.
-func (st *opStream) timeBatch(slot uint64, arrived time.Duration) func(wire.Answer) {
-	return func(a wire.Answer) {
-		st.meter().Observe(traffic.Write, st.srv.cfg.Clock.Boot()-arrived)
+// timeBatch returns the waiter of a batch over shards, which arrived at the given time.
+func (st *opStream) timeBatch(slot uint64, arrived time.Duration) doneFunc {
+	return func(a wire.Answer, _ error) {
+		st.meter().Observe(traffic.Write, st.clock.Boot()-arrived)
 		st.Complete(slot, a)
 	}
 }
@@ -145,7 +145,7 @@ type getSample struct{ arrived, began, ended time.Duration }
 
 // recordGet records a sampled Get once the answers of its frame have left.
 func (st *opStream) recordGet(s getSample) {
-	now, of := st.srv.cfg.Clock.Boot(), &st.srv.metrics.latency.reads
+	now, of := st.clock.Boot(), &st.srv.metrics.latency.reads
 	of[shard.StageQueue].Observe((s.began - s.arrived).Seconds())
 	of[shard.StageRead].Observe((s.ended - s.began).Seconds())
 	of[shard.StageAnswer].Observe((now - s.ended).Seconds())

@@ -1,17 +1,13 @@
 package serve
 
 import (
-	"cmp"
 	"context"
-	"time"
 
 	"google.golang.org/grpc/metadata"
 
-	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/shard"
 )
 
 // asksLowPriority reports whether the metadata of a call or stream asks for low priority.
@@ -36,19 +32,19 @@ func withPriority(ctx context.Context) (context.Context, error) {
 }
 
 // coordinate runs a Transact. One with low priority first waits for its turn, because it must not wait once it holds locks.
-func coordinate(store *shard.Store, batches Coordinator, c clock.Clock, op wire.Op, client string, done func(wire.Answer)) {
+func (b backend) coordinate(op wire.Op, client string, done func(wire.Answer)) {
 	if !op.Low || !op.Sheddable() {
-		batches.Coordinate(op, client, done)
+		b.batches.Coordinate(op, client, done)
 		return
 	}
 	waiting := op // only this copy escapes to the heap
-	deadline := c.Boot() + cmp.Or(time.Duration(op.Timeout)*time.Millisecond, defaultOpTimeout)
-	store.AwaitLowTurn(&waiting, deadline, func(a wire.Answer) {
+	deadline := b.clock.Boot() + timeoutOf(&op)
+	b.store.AwaitLowTurn(&waiting, deadline, func(a wire.Answer) {
 		if a.Code != wire.OK {
 			done(a)
 			return
 		}
-		waiting.Timeout = uint32(max(1, (deadline - c.Boot()).Milliseconds()))
-		batches.Coordinate(waiting, client, done)
+		waiting.Timeout = uint32(max(1, (deadline - b.clock.Boot()).Milliseconds()))
+		b.batches.Coordinate(waiting, client, done)
 	})
 }

@@ -106,7 +106,7 @@ func (st *opStream) queueScan(id uint64) {
 	op, until, again := s.op, s.until, s.again
 	s.again = false
 	st.mu.Unlock()
-	p := pageOf(st.m.Store, &op, until-st.srv.cfg.Clock.Boot())
+	p := pageOf(st.store, &op, until-st.clock.Boot())
 	p.Recoded, p.Room, p.Again = st.class == rpc.ClassNode, &st.pages, again
 	p.Read = func(maxBytes int) scanqueue.Result { return st.scan(id, maxBytes) }
 	st.srv.readers.Add(1)
@@ -116,15 +116,23 @@ func (st *opStream) queueScan(id uint64) {
 // scan runs in the turn of a page. The page counts among the server's readers until it has been passed on.
 func (st *opStream) scan(id uint64, maxBytes int) scanqueue.Result {
 	op, wanted := st.wanted(id)
-	buf, result := takeTurn(st.m.Store, op, wanted, maxBytes)
+	buf, result := takeTurn(st.store, op, wanted, maxBytes)
 	buf = st.shown(buf, 0)
 	result.Respond = func() {
 		defer st.srv.readers.Done()
-		if st.needsFilter(&op, buf) {
-			st.srv.readers.Go(func() { st.push(finished{slot: id, encoded: st.filterPage(&op, buf)}) })
-		} else {
+		var a wire.Answer
+		_, _ = wire.DecodeAnswer(buf, &a) // encoded here
+		if st.fence == nil || !op.MeetsKeyspaceRoot() || !mayShowKeyspaces(&a) {
 			st.push(finished{slot: id, encoded: buf})
+			return
 		}
+		page := a // only this copy escapes to the heap
+		page.Payload = bytes.Clone(a.Payload)
+		st.srv.readers.Go(func() {
+			page := filter(st.s.Context(), st.fence, &op, page)
+			page.Req = op.Req
+			st.push(finished{slot: id, encoded: page.Append(buf[:0])})
+		})
 	}
 	return result
 }
@@ -134,7 +142,7 @@ func (st *opStream) wanted(id uint64) (wire.Op, bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	s := &st.mu.slots[id]
-	return s.op, !st.mu.dead && st.srv.cfg.Clock.Boot() < s.until
+	return s.op, !st.mu.dead && st.clock.Boot() < s.until
 }
 
 // pageRoom counts the pages of a stream that are being read or wait to be sent. A stream always gets one page, and more while all

@@ -1,7 +1,9 @@
 // Package serve handles client requests on a node: the unary KV service, and batched streams of operations, which nodes also use
 // with each other. It limits the total memory of all requests.
 //
-//	stream.go     one batched stream: passes frames of operations to the store, and sends the responses
+//	submit.go     the one path on which operations reach the store
+//	stream.go     one batched stream: submits frames of operations, and sends the responses
+//	inbound.go    decodes and validates a stream's frames
 //	gets.go       the fast path of a stream's Gets, and running them concurrently when they wait for the disk
 //	scans.go      passes scans through the node's queue of range reads
 //	kv.go         KVService: each call goes through the node's router to the leader

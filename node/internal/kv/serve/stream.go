@@ -1,9 +1,7 @@
 package serve
 
 import (
-	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -29,8 +27,6 @@ const (
 	answerFrame = 64 << 10
 	// streamScans bounds the scans of one stream that run or whose pages wait to be sent, since each holds a page.
 	streamScans = 8
-	// defaultOpTimeout is the life of an operation that names none.
-	defaultOpTimeout = 10 * time.Second
 	// noSlot marks an answer to an operation that took no slot.
 	noSlot = ^uint64(0)
 )
@@ -38,7 +34,7 @@ const (
 // opStream serves one batched stream of operations.
 //
 //	reader     frame -> validated operations -> Gets that need no one else are answered at once (Store.ReadNow), in one frame
-//	           for the rest one Store.Write and one Store.ReadIndex per frame
+//	           the rest is one submission for each frame (submit.go)
 //	Complete   (store workers) -> done
 //	answers    done -> frame; confirmed Gets run here, Scans in the node's scan queue; sent at 64 KiB or when nothing
 //	           is pending
@@ -48,6 +44,7 @@ const (
 // Every operation in flight holds a slot. The slots bound what a stream may have open, whatever request ids the other
 // side uses. The answer loop runs in the gRPC handler of the stream, because only its return ends the stream.
 type opStream struct {
+	backend
 	srv   *Server
 	m     *Member
 	class rpc.Class
@@ -120,6 +117,8 @@ func (s *Server) serveStream(m *Member, class rpc.Class, ts *rpc.Stream) error {
 	s.readers.Add(1) // until the stream is abandoned, it may start goroutines for its Gets
 	defer s.readers.Done()
 	st := &opStream{
+		backend: backend{store: m.Store, batches: m.Batches, clock: s.cfg.Clock},
+
 		srv: s, m: m, class: class, s: ts, wake: make(chan struct{}, 1),
 		taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
 		pages: pageRoom{srv: s},
@@ -180,7 +179,7 @@ func (st *opStream) read() error {
 			return werr
 		}
 		st.reading.Store(true) // before it looks whether the node drains
-		serr := st.submit(&in)
+		serr := st.takeFrame(&in)
 		st.reading.Store(false)
 		if ctxutil.IsClosed(st.srv.cfg.Drain) {
 			ctxutil.Poke(st.wake)
@@ -225,19 +224,17 @@ func (st *opStream) send(buf []byte) error {
 	return nil
 }
 
-// submit gives the operations of one frame to the store. An error means that nothing can be sent any more.
-func (st *opStream) submit(in *inbound) error {
+// takeFrame answers, refuses or submits each operation of one frame. An error means that nothing can be sent any more.
+func (st *opStream) takeFrame(in *inbound) error {
 	defer in.release()
-	now, draining := st.srv.cfg.Clock.Boot(), ctxutil.IsClosed(st.srv.refuse)
+	now, draining := st.clock.Boot(), ctxutil.IsClosed(st.srv.refuse)
 	if !draining && !st.srv.gets.cold.Load() {
 		if left, err := st.readNow(in, now); left == 0 || err != nil {
 			st.meter().Count(traffic.Read, len(in.ops)-left)
 			return err
 		}
 	}
-	in.writes, in.reads = in.writes[:0], in.reads[:0]
 	direct, fencedWrites := 0, 0
-	var batches []uint64 // slots
 	room, held := st.share.Room(), int64(0)
 	st.mu.Lock()
 	for i := range in.ops {
@@ -250,23 +247,19 @@ func (st *opStream) submit(in *inbound) error {
 			continue
 		}
 		held += int64(len(p.raw))
-		id := st.takeLocked(p)
-		timeout := cmp.Or(time.Duration(p.op.Timeout)*time.Millisecond, defaultOpTimeout)
-		st.mu.slots[id].until = now + timeout
+		to := reply{waiter: st, deadline: now + timeoutOf(&p.op)}
+		to.id = st.takeLocked(p, to.deadline)
 		if p.fenced {
-			st.srv.readers.Go(func() { st.submitFenced(id, now+timeout) })
+			st.submitFenced(p.op, to)
 			if p.op.Code.IsWrite() {
 				fencedWrites++
 			}
-		} else if p.op.Code == wire.OpTransact {
-			batches = append(batches, id)
-		} else if p.op.Code.IsWrite() {
-			in.writes = append(in.writes, shard.WriteRequest{
-				Shard: p.op.Shard, Version: p.op.Version, Req: id, Raw: p.raw, Deadline: now + timeout, Waiter: st, Low: p.op.Low,
-			})
-		} else {
-			in.reads = append(in.reads, readRequest(&p.op, id, now+timeout, st))
+			continue
 		}
+		if p.op.Code == wire.OpTransact {
+			to.waiter = st.timeBatch(to.id, now)
+		}
+		in.add(&p.op, p.raw, to)
 	}
 	st.mu.direct += direct
 	if !st.mu.dead {
@@ -276,21 +269,12 @@ func (st *opStream) submit(in *inbound) error {
 	if direct > 0 {
 		ctxutil.Poke(st.wake)
 	}
-	st.countFrame(in, direct, len(batches), fencedWrites)
+	st.countFrame(in, direct, fencedWrites)
 	st.follow(in, now)
 	if st.spans != nil {
 		st.spans.follow(in)
 	}
-	if len(in.writes) > 0 {
-		st.m.Store.Write(in.writes)
-	}
-	if len(in.reads) > 0 {
-		st.m.Store.ReadIndex(in.reads)
-	}
-	for _, id := range batches {
-		op, _ := st.wanted(id)
-		coordinate(st.m.Store, st.m.Batches, st.srv.cfg.Clock, op, clientOf(st.s.Context()), st.timeBatch(id, now))
-	}
+	st.submit(st.s.Context(), &in.submission)
 	return nil
 }
 
@@ -330,23 +314,6 @@ func (st *opStream) fullLocked(p *parsed) bool {
 		p.op.Low && mu.low.open > 0 && (mu.low.open >= ops/2 || mu.low.bytes+len(p.raw) > bytes/2)
 }
 
-// readRequest asks the store for the right to run a read, or for the index that a read elsewhere needs.
-func readRequest(op *wire.Op, req uint64, deadline time.Duration, w shard.Waiter) shard.ReadRequest {
-	return shard.ReadRequest{
-		Shard: op.Shard, Version: op.Version, Key: op.Key, End: scanEnd(op), Req: req, Deadline: deadline, Waiter: w,
-		Follower: op.Flags&wire.FlagFollower != 0 || op.Past == wire.PastRead, MaxAge: time.Duration(op.MaxAge) * time.Millisecond,
-		IndexOnly: op.Code == wire.OpReadIndex, Settled: op.Past == wire.Timestamp,
-	}
-}
-
-// scanEnd returns where the range of a read ends, nil if it reads one key.
-func scanEnd(op *wire.Op) []byte {
-	if op.Code == wire.OpScan {
-		return op.Value
-	}
-	return nil
-}
-
 // busyBackoffMS is the pause that a refused client is asked for.
 const busyBackoffMS = 20
 
@@ -361,7 +328,7 @@ func (st *opStream) busyLocked(req, pauseMS uint64, text []byte) {
 	st.directLocked("busy", wire.Answer{Code: wire.Busy, Req: req, Arg: pauseMS, Payload: text})
 }
 
-func (st *opStream) takeLocked(p *parsed) uint64 {
+func (st *opStream) takeLocked(p *parsed, until time.Duration) uint64 {
 	var id uint64
 	if k := len(st.mu.free); k > 0 {
 		id, st.mu.free = st.mu.free[k-1], st.mu.free[:k-1]
@@ -369,7 +336,7 @@ func (st *opStream) takeLocked(p *parsed) uint64 {
 		id = uint64(len(st.mu.slots))
 		st.mu.slots = append(st.mu.slots, slot{})
 	}
-	st.mu.slots[id] = slot{op: p.op, size: len(p.raw)}
+	st.mu.slots[id] = slot{op: p.op, size: len(p.raw), until: until}
 	st.mu.open++
 	st.mu.bytes += len(p.raw)
 	if p.op.Low {
@@ -535,9 +502,9 @@ func (st *opStream) encodeSlot(f *finished) {
 		st.queueScan(f.slot)
 		return // the slot stays until the page is there
 	case read && trace != nil:
-		from := st.srv.cfg.Clock.Boot()
+		from := st.clock.Boot()
 		a.buf = st.readInto(&get, st.room(wire.AnswerHeaderSize))
-		took = st.srv.cfg.Clock.Boot() - from
+		took = st.clock.Boot() - from
 		st.srv.gets.note(took)
 	case read:
 		a.buf = st.readInto(&get, st.room(wire.AnswerHeaderSize))
@@ -568,7 +535,7 @@ func (st *opStream) awaitLocks(id uint64, answer []byte) {
 	st.mu.slots[id].op.NoteWait(&a)
 	op, until := st.mu.slots[id].op, st.mu.slots[id].until
 	st.mu.Unlock()
-	st.m.Store.AwaitLocks(&op, &a, readRequest(&op, id, until, st))
+	st.store.AwaitLocks(&op, &a, readRequest(&op, reply{waiter: st, id: id, deadline: until}))
 }
 
 // room returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
@@ -590,144 +557,9 @@ func (st *opStream) flush() error {
 		return err
 	}
 	if len(a.followed) > 0 {
-		st.srv.metrics.latency.left(a.followed, st.srv.cfg.Clock.Boot(), st.meter())
+		st.srv.metrics.latency.left(a.followed, st.clock.Boot(), st.meter())
 		clear(a.followed)
 		a.followed = a.followed[:0]
-	}
-	return nil
-}
-
-// requestID returns the request id of an operation that could not be decoded, if its header reaches that far.
-func requestID(b []byte) (uint64, bool) {
-	if len(b) < 16 {
-		return 0, false
-	}
-	return binary.BigEndian.Uint64(b[8:]), true
-}
-
-// inbound is one frame of operations, decoded and checked. It is reused from frame to frame.
-type inbound struct {
-	ops    []parsed
-	writes []shard.WriteRequest
-	reads  []shard.ReadRequest
-
-	tooMany, tooLarge excess
-	low               bool   // all writes and scans of the stream have low priority
-	owner             uint32 // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
-	gets              bool   // the frame has a get to which long scans yield
-}
-
-// parsed is one operation of a frame; key, value and raw point into it.
-type parsed struct {
-	op      wire.Op
-	raw     []byte
-	refused string // why it is answered Invalid, "" if it is fine
-	denied  bool   // refused because the client may not do it
-	fenced  bool   // it has to pass the fence before it runs
-	done    bool   // answered already
-	over    bool   // refused because the client asks too much at once
-}
-
-// maxRetained bounds the operations whose slots an idle inbound keeps.
-const maxRetained = 4096
-
-// parse decodes a frame into in.ops. It marks an invalid operation as refused and goes on with the next. An error means
-// that the rest of the frame cannot be decoded, which ends the stream.
-func (in *inbound) parse(frame []byte, class rpc.Class) error {
-	in.ops, in.gets = in.ops[:0], false
-	for len(frame) > 0 {
-		var p parsed
-		raw, rest, err := wire.DecodeOp(frame, &p.op)
-		if err != nil {
-			id, ok := requestID(frame)
-			if ok {
-				p.op.Req, p.refused = id, err.Error()
-				in.ops = append(in.ops, p)
-			}
-			total := uint64(0)
-			if len(frame) >= wire.HeaderSize {
-				total = uint64(binary.BigEndian.Uint32(frame))
-			}
-			if total < wire.HeaderSize || total > uint64(len(frame)) {
-				return err
-			}
-			frame = frame[total:]
-			continue
-		}
-		frame, p.raw = rest, raw
-		if p.op.Code.HasPriority() {
-			p.op.Low = wire.UnmarkLow(raw) || in.low
-			p.op.Flags &^= wire.FlagLowPriority
-		}
-		if p.op.Code == wire.OpScan {
-			p.op.TakeScanTag()
-			p.op.Owner = cmp.Or(in.owner, p.op.Owner)
-			p.op.Low = p.op.Owner != 0 && (p.op.Low || in.low) // the cluster's own scans never yield
-		}
-		in.gets = in.gets || isClientGet(&p.op)
-		p.op.TakeNamed(raw)
-		if err := check(&p.op, class); err != nil {
-			p.refused = err.Error()
-		}
-		in.ops = append(in.ops, p)
-	}
-	return nil
-}
-
-// release drops the references into the frame.
-func (in *inbound) release() {
-	clear(in.ops)
-	clear(in.writes)
-	clear(in.reads)
-	in.tooMany.end()
-	in.tooLarge.end()
-	if cap(in.ops) > maxRetained {
-		*in = inbound{low: in.low, owner: in.owner}
-	}
-}
-
-// check applies the limits of every operation and the spaces that a class of streams may touch.
-func check(op *wire.Op, class rpc.Class) error {
-	if err := op.Validate(); err != nil {
-		return err
-	}
-	if op.Code.BetweenNodes() {
-		if class != rpc.ClassNode {
-			return fmt.Errorf("%s is only allowed between nodes: %w", op.Code, wire.ErrInvalid)
-		}
-		return nil
-	}
-	if op.HasRequestID() && class != rpc.ClassNode { // a client could name the request of another principal
-		return fmt.Errorf("%s: only nodes may send a session without a timestamp: %w", op.Code, wire.ErrInvalid)
-	}
-	if op.Code.IsWrite() == op.Code.IsRead() {
-		return fmt.Errorf("%s is not a standalone operation: %w", op.Code, wire.ErrInvalid)
-	}
-	if err := checkSpace(op.Code, op.Key, op.Value, class); err != nil {
-		return err
-	}
-	for _, s := range wire.Steps(op.Steps()) {
-		if err := checkSpace(s.Code, s.Key, s.End(), class); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// checkSpace says whether a stream of a class may touch a key or range. A point key needs a byte after its space.
-func checkSpace(code wire.OpCode, key, end []byte, class rpc.Class) error {
-	ranged := code.OnRange() || code == wire.OpCheckRange
-	routesOnly := code == wire.OpBatch || code == wire.OpTransact || code == wire.OpClaim
-	space := key[0]
-	switch {
-	case space != base.SpaceUser && space != base.SpaceSystem:
-		return fmt.Errorf("%s: key in unknown space %#02x: %w", code, space, wire.ErrInvalid)
-	case class != rpc.ClassNode && space != base.SpaceUser:
-		return fmt.Errorf("%s: clients may not access the system space: %w", code, wire.ErrInvalid)
-	case ranged && string(end) > string([]byte{space + 1}):
-		return fmt.Errorf("%s: range leaves its key space: %w", code, wire.ErrInvalid)
-	case !ranged && !routesOnly && len(key) < 2:
-		return fmt.Errorf("%s: empty key: %w", code, wire.ErrInvalid)
 	}
 	return nil
 }
