@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 )
 
 // Option configures the DB that Open returns.
@@ -111,7 +112,7 @@ func LowPriority(ctx context.Context) context.Context {
 // DB is a connection to a cluster. It is safe for concurrent use.
 type DB struct {
 	nodes   *nodes
-	mux     *router.Mux
+	mux     *mux.Mux
 	router  *router.Router
 	closed  atomic.Bool
 	timeout time.Duration
@@ -153,7 +154,7 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	ns.secure = o.tls != nil
 	db := &DB{nodes: ns, snapshots: new(sync.Map), timeout: o.timeout, observer: newObserver(&o)}
 	db.states = &sharedStates{inFlight: make(map[openingKey]*opening)}
-	db.mux = router.NewMux(ns.open, router.MuxConfig{
+	db.mux = mux.New(ns.open, mux.Config{
 		Buffer: rpc.GetBuffer, Logger: o.logger, Registerer: o.registerer,
 	})
 	db.router = router.New(router.Config{

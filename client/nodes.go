@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 )
 
 // nodes is the dialer: the address book and one connection per address. It is the router's Directory, answered by
@@ -98,9 +99,9 @@ func (n *nodes) redial(addr string, old *rpc.Conn) (*rpc.Conn, error) {
 	return n.conn(addr)
 }
 
-// open is the Mux's router.OpenFunc. If the node cannot be reached, the others are asked where it is: the router keeps to the
+// open is the Mux's mux.OpenFunc. If the node cannot be reached, the others are asked where it is: the router keeps to the
 // route that it knows while they name this node as the leader, and would never hear of another address.
-func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
+func (n *nodes) open(ctx context.Context, to base.StoreID) (mux.FrameStream, error) {
 	addr := n.addr(to)
 	if addr == "" { // it has joined since the last lookup
 		var denial error
@@ -124,7 +125,7 @@ func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, 
 
 // openUnlessMoved opens a stream to a node at its known address. A machine without power refuses nothing, so the attempt could take
 // all of ctx's time. If it is slow, the cluster is therefore asked meanwhile, and the attempt ends if the node has another address.
-func (n *nodes) openUnlessMoved(ctx context.Context, to base.StoreID, addr string) (router.FrameStream, error) {
+func (n *nodes) openUnlessMoved(ctx context.Context, to base.StoreID, addr string) (mux.FrameStream, error) {
 	ctx, cancel := context.WithCancel(ctx) // a stream ends with its context
 	var decided atomic.Bool
 	late := time.AfterFunc(seedAfter, func() {
@@ -173,7 +174,7 @@ func (n *nodes) seedOf(id base.StoreID) string {
 const seedAfter = 200 * time.Millisecond
 
 // openEither opens a stream to a node at the address that it names or, if that fails or takes long, at seed.
-func (n *nodes) openEither(ctx context.Context, to base.StoreID, addr, seed string) (router.FrameStream, error) {
+func (n *nodes) openEither(ctx context.Context, to base.StoreID, addr, seed string) (mux.FrameStream, error) {
 	if seed == "" || seed == addr {
 		return n.openAt(ctx, to, addr)
 	}
@@ -196,7 +197,7 @@ func (n *nodes) addr(of base.StoreID) string {
 	return n.mu.addrs[of]
 }
 
-func (n *nodes) openAt(ctx context.Context, to base.StoreID, addr string) (router.FrameStream, error) {
+func (n *nodes) openAt(ctx context.Context, to base.StoreID, addr string) (mux.FrameStream, error) {
 	cc, err := n.conn(addr)
 	if err != nil {
 		return nil, err

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/kv/txn"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 )
 
 // createAll returns a batch under a session of its own that makes keys which must be absent. It fails if it runs twice.
@@ -39,7 +40,7 @@ type losesFirst struct {
 func (s *losesFirst) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
 	if !s.lost {
 		s.lost = true
-		done(wire.Answer{}, router.ErrBroken)
+		done(wire.Answer{}, mux.ErrBroken)
 		return
 	}
 	s.Sender.Send(ctx, to, op, done)
@@ -183,7 +184,7 @@ func (s *overtakingSender) Send(ctx context.Context, to base.StoreID, op *wire.O
 		if s.prepares++; s.prepares == 2 {
 			late := *op
 			s.late = &late
-			done(wire.Answer{}, router.ErrBroken)
+			done(wire.Answer{}, mux.ErrBroken)
 			return
 		}
 	}

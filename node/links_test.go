@@ -59,7 +59,7 @@ func TestALinkOnWhichRequestsFailIsWatched(t *testing.T) {
 			}
 			wantReported("on " + stream)
 			await(true)
-			time.Sleep(20 * time.Second) // until the stream has broken, and router.Mux has stopped dialing
+			time.Sleep(20 * time.Second) // until the stream has broken, and mux.Mux has stopped dialing
 			wantReported("without further requests")
 			setCut(false)
 			await(false)

@@ -35,6 +35,7 @@ import (
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/snapshotter"
 	"github.com/shardd/shardd/transport"
@@ -62,7 +63,7 @@ type member struct {
 	keyspaces *keyspace.Service
 	routes    *cluster.Routes
 	local     *serve.Sender
-	mux       *router.Mux
+	mux       *mux.Mux
 	store     *shard.Store
 	transport *transport.Transport
 	snapshots *snapshotter.Service

@@ -27,6 +27,7 @@ import (
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/snapshotter"
 	"github.com/shardd/shardd/transport"
@@ -91,7 +92,7 @@ func (m *member) wireStore() (err error) {
 	if err != nil {
 		return err
 	}
-	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{
+	m.mux = mux.New(m.peers.OpenStream, mux.Config{
 		Buffer: rpc.GetBuffer, IdleTimeout: cluster.IdleTimeout, Logger: log, Registerer: n.reg,
 	})
 	m.store, err = shard.New(m.storeConfig())

@@ -97,39 +97,3 @@ type senderFunc func(to base.StoreID, op *wire.Op, done func(wire.Answer, error)
 func (f senderFunc) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
 	f(to, op, done)
 }
-
-// Operations with deadlines below the limits of silence, and few of them, find out that a node hangs: the first one has it
-// probed when it ends.
-func TestRareShortOperationsFindOutThatANodeHangs(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
-		defer m.Close()
-		r := New(Config{Directory: newWorld(0), Sender: m})
-		short := func() error {
-			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-			defer cancel()
-			_, err := r.Do(ctx, put)
-			return err
-		}
-		if err := short(); !errors.Is(err, ErrAmbiguous) {
-			t.Fatal(err)
-		}
-		p := <-m.streams
-		<-p.sent
-		if probe := opsOf(t, <-p.sent); len(probe) != 1 || probe[0].Code != wire.OpGet {
-			t.Fatalf("sent %v, want a probe", probe)
-		}
-		time.Sleep(time.Second)
-		done := make(chan error, 1)
-		m.Send(t.Context(), 1, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Answer, err error) { done <- err })
-		synctest.Wait()
-		select {
-		case err := <-done:
-			if !errors.Is(err, ErrNotSent) {
-				t.Error(err)
-			}
-		default:
-			t.Error("an operation was sent to a node that has not answered a probe for a second")
-		}
-	})
-}

@@ -6,7 +6,6 @@
 //	cache    descriptors by key range; a newer epoch evicts the descriptors that it overlaps
 //	policy   the table that maps responses and transport errors to actions; all retries and back-off are here
 //	window   limits the writes in flight to an overloaded shard
-//	Mux      multiplexes operations to one node on one stream, and batches them without timers
 //	near     chooses the nearest replica for reads that any replica may serve
 //	Scan     reads a range across shards, in pages of limited size with a resume key, optionally in parallel
 //	DoMany   sends independent operations concurrently, in one frame per node
@@ -21,5 +20,5 @@
 // and nothing will be. ErrAmbiguous means that a write may or may not have happened. The router retries such a write only if it
 // has a session (rule S2). Reads are retried until the deadline.
 //
-// The package never opens a connection, does not depend on gRPC, and never inspects a value.
+// The package never opens a connection, does not depend on gRPC, and never inspects a value. Package mux is its Sender.
 package router

@@ -39,8 +39,6 @@ var (
 	ErrNotSent = errors.New("not sent")
 	// ErrQueueFull marks an ErrNotSent that is due to a full queue towards the node.
 	ErrQueueFull = errors.New("queue to the node is full")
-	// ErrBroken marks a stream that ended while the operation was in flight.
-	ErrBroken = errors.New("stream broke with the operation in flight")
 	// ErrClosed marks a use after Close.
 	ErrClosed = errors.New("closed")
 )

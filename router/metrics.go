@@ -34,20 +34,3 @@ func (m *metrics) servedBy(req *request) {
 	}
 	m.near.WithLabelValues(by).Inc()
 }
-
-type muxMetrics struct {
-	frames prometheus.Counter
-	ops    prometheus.Counter
-	broken prometheus.Counter
-	failed prometheus.Counter
-}
-
-func newMuxMetrics(reg prometheus.Registerer) *muxMetrics {
-	f := promutil.Shared(reg)
-	return &muxMetrics{
-		frames: f.Counter("shardd_router_mux_frames_total", "Frames sent to nodes."),
-		ops:    f.Counter("shardd_router_mux_operations_total", "Operations sent to nodes."),
-		broken: f.Counter("shardd_router_mux_broken_streams_total", "Open streams that broke."),
-		failed: f.Counter("shardd_router_mux_failed_opens_total", "Streams that could not be opened."),
-	}
-}

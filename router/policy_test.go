@@ -43,7 +43,7 @@ var (
 	aOK        = wire.Answer{Code: wire.OK, Arg: 9}
 	aLost      = wire.Answer{Code: wire.NotLeader}
 	errNotSent = fmt.Errorf("dial: %w", ErrNotSent)
-	errBroke   = fmt.Errorf("stream: %w", ErrBroken)
+	errBroke   = errors.New("the stream broke")
 	errFull    = fmt.Errorf("%w: %w", ErrQueueFull, ErrNotSent)
 	get        = wire.Op{Code: wire.OpGet, Key: key(1)}
 	put        = wire.Op{Code: wire.OpPut, Key: key(1), Value: []byte("v")}
@@ -91,7 +91,7 @@ func TestOutcomesOfAttempts(t *testing.T) {
 		{"read of unknown outcome", get, []any{wire.Answer{Code: wire.Ambiguous}, aOK}, nil, 2},
 		{"read without an answer", get, []any{silent{}, silent{}, aOK}, nil, 3},
 		{"invalid", put, []any{wire.Answer{Code: wire.Invalid, Payload: []byte("no")}, aOK}, ErrInvalid, 1},
-		{"closed", put, []any{errMuxClosed, aOK}, ErrClosed, 1},
+		{"closed", put, []any{fmt.Errorf("%w: %w", ErrClosed, ErrNotSent), aOK}, ErrClosed, 1},
 		{"never a leader", put, []any{wire.Answer{Code: wire.NotLeader}}, ErrUnavailable, 0},
 		{"never reachable", put, []any{errNotSent}, ErrUnavailable, 0},
 		{"always busy", put, []any{wire.Answer{Code: wire.Busy}}, ErrOverloaded, 0},

@@ -59,9 +59,3 @@ func (r *Router) lookup(ctx context.Context, key []byte, reverse bool) ([]Route,
 	}
 	return routes, err
 }
-
-// takesTraceContext reports whether the node at the other end of a stream has asked for trace contexts.
-func takesTraceContext(s FrameStream) bool {
-	t, ok := s.(interface{ TakesTraceContext() bool })
-	return ok && t.TakesTraceContext()
-}

@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 )
 
 // One real process leads the meta shard, which has the records of all nodes and shards. The other nodes are simulated: each has a
@@ -112,11 +113,11 @@ func writeRecords(t *testing.T, addr string, all []*reporter, shards []*base.Des
 	pairs = slices.DeleteFunc(pairs, func(p placement.Pair) bool { return slices.Equal(p.Key, placement.ClusterKey()) })
 	cc := testutil.Result(rpc.NewClient(addr, rpc.DialOptions()...))(t)
 	defer cc.Close()
-	mux := router.NewMux(func(ctx context.Context, _ base.StoreID) (router.FrameStream, error) {
+	streams := mux.New(func(ctx context.Context, _ base.StoreID) (mux.FrameStream, error) {
 		return rpc.OpenBatch(ctx, cc, rpc.ClassNode)
-	}, router.MuxConfig{Buffer: rpc.GetBuffer})
-	defer mux.Close()
-	meta := router.New(router.Config{Directory: onlyMeta{}, Sender: mux})
+	}, mux.Config{Buffer: rpc.GetBuffer})
+	defer streams.Close()
+	meta := router.New(router.Config{Directory: onlyMeta{}, Sender: streams})
 	for batch := range slices.Chunk(pairs, 1000) {
 		op := wire.Op{Code: wire.OpBatch, Key: batch[0].Key}
 		for _, p := range batch {

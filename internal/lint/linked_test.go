@@ -36,7 +36,7 @@ var clientModules = map[string]string{
 
 // clientPackages are the packages of Shardd that the Go client links. None of them may hold code that only a node needs.
 var clientPackages = []string{
-	"api/shardd/v1", "client", "client/admin", "client/lock", "router",
+	"api/shardd/v1", "client", "client/admin", "client/lock", "router", "router/mux",
 	"internal/base", "internal/ctxutil", "internal/feed", "internal/hedge", "internal/members", "internal/pki",
 	"internal/promutil", "internal/rpc", "internal/tracing", "internal/userfile", "internal/wire",
 }

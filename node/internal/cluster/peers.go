@@ -21,7 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 )
 
 // IdleTimeout is the time after which a node closes a connection or a stream to another node that it has not used.
@@ -252,17 +252,17 @@ func (ps *Peers) InternalOf(id base.StoreID) pb.InternalServiceClient {
 }
 
 // OpenStream opens a batched stream of operations to another node, for the router.
-func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
+func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (mux.FrameStream, error) {
 	cc, err := ps.conn(ps.Conns, to)
 	if err != nil {
 		return nil, err
 	}
 	if cc.GetState() == connectivity.TransientFailure {
-		cc.ResetConnectBackoff() // helps the next attempt; router.Mux has a backoff of its own
+		cc.ResetConnectBackoff() // helps the next attempt; mux.Mux has a backoff of its own
 	}
 	stream, err := rpc.OpenBatch(ctx, ps.caller.To(cc, to), rpc.ClassNode)
 	if err != nil {
-		ps.noteFailure(to) // the pool does not see a timeout, because router.Mux cancels the call
+		ps.noteFailure(to) // the pool does not see a timeout, because mux.Mux cancels the call
 		return nil, err
 	}
 	return stream, nil

@@ -30,6 +30,7 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 )
 
 // write is a client's request and its result.
@@ -77,9 +78,9 @@ func run(certs string, addrs, args []string) error {
 		defer cc.Close()
 		c = append(c, cc)
 	}
-	mux := router.NewMux(c.open, router.MuxConfig{})
-	defer mux.Close()
-	r := router.New(router.Config{Directory: c, Sender: mux, CrossShard: true})
+	streams := mux.New(c.open, mux.Config{})
+	defer streams.Close()
+	r := router.New(router.Config{Directory: c, Sender: streams, CrossShard: true})
 	out := json.NewEncoder(os.Stdout)
 	switch {
 	case args[0] == "rows":
@@ -92,7 +93,7 @@ func run(certs string, addrs, args []string) error {
 	return fmt.Errorf("unknown command %q", args)
 }
 
-func (c cluster) open(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
+func (c cluster) open(ctx context.Context, to base.StoreID) (mux.FrameStream, error) {
 	return rpc.OpenBatch(ctx, c[to-1], rpc.ClassNode)
 }
 

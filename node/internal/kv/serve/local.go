@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/router/mux"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -28,13 +28,13 @@ type Sender struct {
 
 	backend
 	self  base.StoreID
-	mux   *router.Mux
+	mux   *mux.Mux
 	reads *readQueue
 }
 
 // NewSender returns the Sender of the node self.
-func NewSender(self base.StoreID, store *shard.Store, mux *router.Mux, c clock.Clock) *Sender {
-	return &Sender{backend: backend{store: store, clock: c}, self: self, mux: mux, reads: &readQueue{}}
+func NewSender(self base.StoreID, store *shard.Store, remote *mux.Mux, c clock.Clock) *Sender {
+	return &Sender{backend: backend{store: store, clock: c}, self: self, mux: remote, reads: &readQueue{}}
 }
 
 // SetCoordinator names the coordinator, which itself needs the router. It is called before the first Send.
@@ -217,7 +217,7 @@ func (q *readQueue) work() {
 // IndexAsker asks leaders on other nodes for the read indexes of local followers. It sends the questions as operations on
 // the batched stream to the node. They share frames, the queue of the stream bounds them, and a hanging node is noticed.
 type IndexAsker struct {
-	Mux     *router.Mux
+	Mux     *mux.Mux
 	Cluster base.ClusterID
 }
 

@@ -1,9 +1,10 @@
-package router
+package mux
 
 import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"sync"
 	"sync/atomic"
@@ -15,7 +16,15 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
 )
+
+func key(i int) []byte { return base.UserKey(fmt.Appendf(nil, "%04d", i)) }
+
+type outcome struct {
+	answer wire.Answer
+	err    error
+}
 
 // pipe is a FrameStream in memory. The test is the node: it takes frames from sent and puts answer frames into answers.
 type pipe struct {
@@ -88,9 +97,9 @@ type rig struct {
 	opens   atomic.Int32
 }
 
-func newRig(cfg MuxConfig) *rig {
+func newRig(cfg Config) *rig {
 	r := &rig{streams: make(chan *pipe, 16)}
-	r.Mux = NewMux(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
+	r.Mux = New(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
 		r.opens.Add(1)
 		if err := r.fail.Load(); err != nil {
 			return nil, *err
@@ -112,7 +121,7 @@ func (r *rig) send(i int) (chan outcome, *wire.Op) {
 
 func TestMuxSendsWhatWaitsInOneFrameAndMatchesAnswersInAnyOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		first, _ := m.send(0)
 		p := <-m.streams
@@ -147,7 +156,7 @@ func TestMuxSendsWhatWaitsInOneFrameAndMatchesAnswersInAnyOrder(t *testing.T) {
 
 func TestMuxSendsManyInOneFrameOrInFullOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{FrameBytes: 32 << 10})
+		m := newRig(Config{FrameBytes: 32 << 10})
 		defer m.Close()
 		lot := func(n int) (ops []*wire.Op, dones []func(wire.Answer, error)) {
 			for i := range n {
@@ -172,7 +181,7 @@ func TestMuxSendsManyInOneFrameOrInFullOnes(t *testing.T) {
 		ops, dones = lot(3)
 		for i := range dones {
 			dones[i] = func(_ wire.Answer, err error) {
-				if errors.Is(err, ErrNotSent) {
+				if errors.Is(err, router.ErrNotSent) {
 					failed++
 				}
 			}
@@ -186,7 +195,7 @@ func TestMuxSendsManyInOneFrameOrInFullOnes(t *testing.T) {
 
 func TestMuxTellsSentFromNotSentWhenAStreamBreaks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		a, _ := m.send(1)
 		p := <-m.streams
@@ -196,7 +205,7 @@ func TestMuxTellsSentFromNotSentWhenAStreamBreaks(t *testing.T) {
 		c, _ := m.send(3) // queued
 		p.pull()
 		for name, ch := range map[string]chan outcome{"answered never": a, "half sent": b} {
-			if o := <-ch; !errors.Is(o.err, ErrBroken) || errors.Is(o.err, ErrNotSent) || !errors.Is(o.err, errPulled) {
+			if o := <-ch; !errors.Is(o.err, ErrBroken) || errors.Is(o.err, router.ErrNotSent) || !errors.Is(o.err, errPulled) {
 				t.Errorf("%s: %v", name, o.err)
 			}
 		}
@@ -214,13 +223,13 @@ func TestMuxTellsSentFromNotSentWhenAStreamBreaks(t *testing.T) {
 
 func TestMuxFailsFastWhileANodeIsDownAndComesBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		refused := errors.New("connection refused")
 		m.fail.Store(&refused)
 		for range 5 {
 			ch, _ := m.send(1)
-			if o := <-ch; !errors.Is(o.err, ErrNotSent) || !errors.Is(o.err, refused) {
+			if o := <-ch; !errors.Is(o.err, router.ErrNotSent) || !errors.Is(o.err, refused) {
 				t.Fatal(o.err)
 			}
 		}
@@ -240,7 +249,7 @@ func TestMuxFailsFastWhileANodeIsDownAndComesBack(t *testing.T) {
 
 func TestMuxTakesBackOnlyWhatHasNotLeft(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		sent, sentOp := m.send(0)
 		p := <-m.streams
@@ -280,7 +289,7 @@ func TestMuxTakesBackOnlyWhatHasNotLeft(t *testing.T) {
 
 func TestMuxRefusesNewOperationsToANodeThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		var got [][]byte
 		m.send(0)
@@ -311,7 +320,7 @@ func TestMuxRefusesNewOperationsToANodeThatHangs(t *testing.T) {
 		take()
 		time.Sleep(1500 * time.Millisecond)
 		b, _ := m.send(4)
-		if o := <-b; !errors.Is(o.err, ErrNotSent) {
+		if o := <-b; !errors.Is(o.err, router.ErrNotSent) {
 			t.Fatal(o.err)
 		}
 		// It comes back and answers everything.
@@ -332,7 +341,7 @@ func TestMuxRefusesNewOperationsToANodeThatHangs(t *testing.T) {
 
 func TestMuxBoundsItsQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{QueueBytes: 10 << 10, FrameBytes: 1 << 10})
+		m := newRig(Config{QueueBytes: 10 << 10, FrameBytes: 1 << 10})
 		defer m.Close()
 		m.send(0)
 		p := <-m.streams
@@ -342,7 +351,7 @@ func TestMuxBoundsItsQueue(t *testing.T) {
 			ch, _ := m.send(n)
 			if len(ch) == 1 {
 				o := <-ch
-				if !errors.Is(o.err, ErrQueueFull) || !errors.Is(o.err, ErrNotSent) {
+				if !errors.Is(o.err, router.ErrQueueFull) || !errors.Is(o.err, router.ErrNotSent) {
 					t.Fatal(o.err)
 				}
 				break
@@ -365,7 +374,7 @@ func TestMuxBoundsItsQueue(t *testing.T) {
 
 func TestMuxCopiesSmallValuesOutOfLargeFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		a, opA := m.send(1)
 		p := <-m.streams
@@ -389,7 +398,7 @@ func TestMuxCopiesSmallValuesOutOfLargeFrames(t *testing.T) {
 
 func TestMuxDropsAStreamThatSendsGarbage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		for i, garbage := range [][]byte{{1, 2, 3}, bytes.Repeat([]byte{0xff}, 100), make([]byte, 40)} {
 			ch, _ := m.send(i)
@@ -405,7 +414,7 @@ func TestMuxDropsAStreamThatSendsGarbage(t *testing.T) {
 
 func TestMuxCloseFailsEverythingAndJoins(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	m := newRig(MuxConfig{})
+	m := newRig(Config{})
 	a, _ := m.send(1)
 	p := <-m.streams
 	<-p.sent
@@ -413,18 +422,18 @@ func TestMuxCloseFailsEverythingAndJoins(t *testing.T) {
 	if err := m.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if o := <-a; !errors.Is(o.err, ErrClosed) || errors.Is(o.err, ErrNotSent) {
+	if o := <-a; !errors.Is(o.err, router.ErrClosed) || errors.Is(o.err, router.ErrNotSent) {
 		t.Errorf("sent: %v", o.err)
 	}
-	if o := <-b; !errors.Is(o.err, ErrClosed) {
+	if o := <-b; !errors.Is(o.err, router.ErrClosed) {
 		t.Errorf("queued: %v", o.err)
 	}
 	c, _ := m.send(3)
-	if o := <-c; !errors.Is(o.err, ErrClosed) || !errors.Is(o.err, ErrNotSent) {
+	if o := <-c; !errors.Is(o.err, router.ErrClosed) || !errors.Is(o.err, router.ErrNotSent) {
 		t.Errorf("after close: %v", o.err)
 	}
 	m.Send(context.Background(), 9, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Answer, err error) {
-		if !errors.Is(err, ErrClosed) {
+		if !errors.Is(err, router.ErrClosed) {
 			t.Errorf("other node after close: %v", err)
 		}
 	})
@@ -433,7 +442,7 @@ func TestMuxCloseFailsEverythingAndJoins(t *testing.T) {
 // TestMuxCompletesEveryOperationOnceUnderBreaks runs many senders against streams that break at random.
 func TestMuxCompletesEveryOperationOnceUnderBreaks(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	m := newRig(MuxConfig{RedialMin: time.Microsecond, RedialMax: time.Microsecond})
+	m := newRig(Config{RedialMin: time.Microsecond, RedialMax: time.Microsecond})
 	stop := make(chan struct{})
 	var nodes sync.WaitGroup
 	nodes.Go(func() {
@@ -471,7 +480,7 @@ func TestMuxCompletesEveryOperationOnceUnderBreaks(t *testing.T) {
 				switch {
 				case o.err == nil && string(o.answer.Payload) == string(key(g*1000+i)):
 					ok.Add(1)
-				case errors.Is(o.err, ErrBroken) || errors.Is(o.err, ErrNotSent):
+				case errors.Is(o.err, ErrBroken) || errors.Is(o.err, router.ErrNotSent):
 					failed.Add(1)
 				default:
 					t.Errorf("%q, %v", o.answer.Payload, o.err)
@@ -489,4 +498,51 @@ func TestMuxCompletesEveryOperationOnceUnderBreaks(t *testing.T) {
 	if ok.Load() == 0 {
 		t.Errorf("nothing succeeded, %d failed", failed.Load())
 	}
+}
+
+// oneShard is a router.Directory of one shard, whose leader is node 1.
+type oneShard struct{}
+
+func (oneShard) Lookup(context.Context, []byte, bool) ([]router.Route, error) {
+	d := &base.Descriptor{
+		Shard: 2, Start: base.UserStart(), End: base.UserEnd(), Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 2,
+		Replicas: []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}},
+	}
+	return []router.Route{{Desc: d, Leader: 1}}, nil
+}
+
+// Operations with deadlines below the limits of silence, and few of them, find out that a node hangs: the first one has it
+// probed when it ends.
+func TestRareShortOperationsFindOutThatANodeHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newRig(Config{})
+		defer m.Close()
+		r := router.New(router.Config{Directory: oneShard{}, Sender: m})
+		short := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+			defer cancel()
+			_, err := r.Do(ctx, wire.Op{Code: wire.OpPut, Key: key(0)})
+			return err
+		}
+		if err := short(); !errors.Is(err, router.ErrAmbiguous) {
+			t.Fatal(err)
+		}
+		p := <-m.streams
+		<-p.sent
+		if probe := opsOf(t, <-p.sent); len(probe) != 1 || probe[0].Code != wire.OpGet {
+			t.Fatalf("sent %v, want a probe", probe)
+		}
+		time.Sleep(time.Second)
+		done := make(chan error, 1)
+		m.Send(t.Context(), 1, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Answer, err error) { done <- err })
+		synctest.Wait()
+		select {
+		case err := <-done:
+			if !errors.Is(err, router.ErrNotSent) {
+				t.Error(err)
+			}
+		default:
+			t.Error("an operation was sent to a node that has not answered a probe for a second")
+		}
+	})
 }

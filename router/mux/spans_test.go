@@ -1,4 +1,4 @@
-package router
+package mux
 
 import (
 	"context"
@@ -24,11 +24,11 @@ func TestTraceContextsGoOnlyWithTheirOperationsToNodesThatTakeThem(t *testing.T)
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			opened := make(chan *pipe)
-			m := NewMux(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
+			m := New(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
 				p := newPipe(ctx)
 				opened <- p
 				return tracingPipe{p, takes}, nil
-			}, MuxConfig{})
+			}, Config{})
 			defer m.Close()
 			ops := []*wire.Op{
 				{Code: wire.OpDelete, Key: key(0), Trace: &wire.TraceContext{}},

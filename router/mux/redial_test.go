@@ -1,4 +1,4 @@
-package router
+package mux
 
 import (
 	"context"
@@ -8,19 +8,20 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/router"
 )
 
 // A node that cannot be reached is tried again without waiting for an operation, so that the first one that comes after
 // its return does not find it shunned; and it is left alone once nobody has asked for it for a while.
 func TestMuxFindsANodeThatIsBackBeforeAnyoneAsks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newRig(MuxConfig{})
+		m := newRig(Config{})
 		defer m.Close()
 		refused := errors.New("connection refused")
 		m.fail.Store(&refused)
 		for i := range 200 { // for a second, as while a shard looks for its leader
 			ch, _ := m.send(i)
-			if o := <-ch; !errors.Is(o.err, ErrNotSent) {
+			if o := <-ch; !errors.Is(o.err, router.ErrNotSent) {
 				t.Fatalf("operation %d: %v", i, o.err)
 			}
 			time.Sleep(5 * time.Millisecond)
@@ -46,7 +47,7 @@ func TestMuxFindsANodeThatIsBackBeforeAnyoneAsks(t *testing.T) {
 			t.Errorf("%d streams were tried with nobody asking", n-before)
 		}
 		ch, _ = m.send(0)
-		if o := <-ch; !errors.Is(o.err, ErrNotSent) {
+		if o := <-ch; !errors.Is(o.err, router.ErrNotSent) {
 			t.Fatal(o.err)
 		}
 		time.Sleep(2 * wantedFor)
@@ -68,17 +69,17 @@ func TestMuxFindsANodeThatIsBackBeforeAnyoneAsks(t *testing.T) {
 // A host that swallows what is sent to it costs those that come while it is first tried OpenTimeout, and later ones nothing.
 func TestMuxRefusesAtOnceWhileANodeIsTriedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := NewMux(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
+		m := New(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
-		}, MuxConfig{})
+		}, Config{})
 		defer m.Close()
 		r := &rig{Mux: m}
 		for i := range 1000 {
 			began := time.Now()
 			ch, _ := r.send(i)
 			o := <-ch
-			if took := time.Since(began); !errors.Is(o.err, ErrNotSent) || (i > 0 && took > 0) {
+			if took := time.Since(began); !errors.Is(o.err, router.ErrNotSent) || (i > 0 && took > 0) {
 				t.Fatalf("operation %d: %v after %s", i, o.err, took)
 			}
 			time.Sleep(20 * time.Millisecond)

@@ -1,4 +1,4 @@
-package router
+package mux
 
 import (
 	"bytes"
@@ -13,11 +13,11 @@ import (
 func TestTheOwnersAndPrioritiesOfOperationsReachTheNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		opened := make(chan *pipe)
-		m := NewMux(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
+		m := New(func(ctx context.Context, _ base.StoreID) (FrameStream, error) {
 			p := newPipe(ctx)
 			opened <- p
 			return p, nil
-		}, MuxConfig{})
+		}, Config{})
 		defer m.Close()
 		sent := []wire.Op{
 			{Code: wire.OpScan, Key: key(0), Value: key(1), Owner: 7},
