@@ -192,9 +192,6 @@ func pebbleBytes(m *pebble.Metrics) uint64 {
 // EntryCacheBytes returns the size of the Raft entries in the entry cache.
 func (e *Engine) EntryCacheBytes() int64 { return e.logs.CacheBytes() }
 
-// RowCacheBytes returns the size of the rows in the row cache.
-func (e *Engine) RowCacheBytes() int64 { return e.rows.Bytes() }
-
 // ApproxBytes estimates the disk space of the data in [lo, hi), including separated values before compression. It is cheap, and
 // may be off by a block at each end. It does not count data that has not been flushed.
 func (e *Engine) ApproxBytes(lo, hi []byte) uint64 { return lsm.ApproxBytes(e.db, lo, hi) }

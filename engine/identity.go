@@ -14,12 +14,6 @@ import (
 // Recovery or Tallies.
 func (e *Engine) Ident() (Ident, bool) { return e.identity.Ident() }
 
-// CheckIdent fails with ExitOtherCluster or ExitOtherStore if the store's identity differs from the given ids. It ignores an id
-// that is zero, and succeeds if the store has no identity yet.
-func (e *Engine) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
-	return e.identity.CheckIdent(cluster, store)
-}
-
 // WriteIdent durably replaces the identity, including its peers and meta descriptor. It fills in Format and FormatMajor, and
 // keeps the fences, the recovery and the write counters.
 func (e *Engine) WriteIdent(id Ident) error { return e.identity.WriteIdent(id, nil) }

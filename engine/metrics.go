@@ -178,7 +178,7 @@ func newCollector(e *Engine) *collector {
 				return sum
 			}),
 			g("row_cache_bytes", "Bytes of rows in the row cache.", G,
-				func(*M) float64 { return float64(e.RowCacheBytes()) }),
+				func(*M) float64 { return float64(e.rows.Bytes()) }),
 			g("row_cache_hits_total", "Gets that were served from the row cache.", C, func(*M) float64 {
 				hits, _ := e.rows.Counts()
 				return float64(hits)

@@ -18,7 +18,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/base"
 )
 
 // wantRefusal opens, or boots, and checks the code and that the message names the directory.
@@ -127,30 +126,6 @@ func TestAForeignDirectoryIsRefusedUntouched(t *testing.T) {
 	file := filepath.Join(dir, "STORE")
 	if _, err := Open(Options{Dir: file}); err == nil {
 		t.Fatal("a file was opened as a directory")
-	}
-}
-
-func TestOtherClustersAndStoresAreRefused(t *testing.T) {
-	e := newEngine(t)
-	if err := e.CheckIdent(base.ClusterID{9}, 9); err != nil {
-		t.Fatal("a store without an ident belongs to nobody yet", err)
-	}
-	id := testIdent()
-	if err := e.WriteIdent(id); err != nil {
-		t.Fatal(err)
-	}
-	for _, c := range []struct {
-		cluster base.ClusterID
-		store   base.StoreID
-		code    int
-	}{
-		{id.Cluster, id.Store, 0}, {base.ClusterID{}, 0, 0}, {base.ClusterID{9}, id.Store, ExitOtherCluster},
-		{id.Cluster, 9, ExitOtherStore}, {base.ClusterID{9}, 9, ExitOtherCluster},
-		{base.ClusterID{}, 9, ExitOtherStore},
-	} {
-		if err := e.CheckIdent(c.cluster, c.store); ExitCode(err) != c.code || (err == nil) != (c.code == 0) {
-			t.Errorf("cluster %s, store %s: %v, want code %d", c.cluster, c.store, err, c.code)
-		}
 	}
 }
 

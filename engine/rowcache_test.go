@@ -51,7 +51,7 @@ func TestARowThatIsReadAgainIsKeptWithItsHeader(t *testing.T) {
 	if _, _, cached := rowOf(t, e, userKey(1)); cached {
 		t.Fatal("a row that nobody had read was there")
 	}
-	if e.RowCacheBytes() == 0 {
+	if e.rows.Bytes() == 0 {
 		t.Fatal("the read did not bring the row in")
 	}
 	got, v, ok, err := e.Get(userKey(1), nil)
@@ -130,7 +130,7 @@ func TestARowThatIsReadOnceDoesNotComeIn(t *testing.T) {
 			t.Fatalf("%q %t %v", v, ok, err)
 		}
 	}
-	if n := e.RowCacheBytes(); n != 0 {
+	if n := e.rows.Bytes(); n != 0 {
 		t.Fatalf("%d bytes are kept", n)
 	}
 	warm(t, e, userKey(1))
@@ -196,7 +196,7 @@ func TestTheRowCacheKeepsItsBudgetAndWhatIsReadOften(t *testing.T) {
 			for range 2 {
 				rowOf(t, e, userKey(i))
 			}
-			if got := e.RowCacheBytes(); got > o.RowCacheBytes {
+			if got := e.rows.Bytes(); got > o.RowCacheBytes {
 				t.Fatalf("%d bytes of %d", got, o.RowCacheBytes)
 			}
 			v, _, cached := rowOf(t, e, userKey(0))
@@ -212,7 +212,7 @@ func TestTheRowCacheKeepsItsBudgetAndWhatIsReadOften(t *testing.T) {
 	if hits < reads*9/10 {
 		t.Errorf("the row that is read all the time was there %d times of %d", hits, reads)
 	}
-	if got := e.RowCacheBytes(); got < o.RowCacheBytes/2 {
+	if got := e.rows.Bytes(); got < o.RowCacheBytes/2 {
 		t.Errorf("%d bytes of %d used", got, o.RowCacheBytes)
 	}
 	for range 3 {
@@ -221,7 +221,7 @@ func TestTheRowCacheKeepsItsBudgetAndWhatIsReadOften(t *testing.T) {
 		}
 	}
 	commit(t, e, false, func(b *Batch) { b.DeleteRange(userKey(0), userKey(rows+1)) })
-	if got := e.RowCacheBytes(); got != 0 {
+	if got := e.rows.Bytes(); got != 0 {
 		t.Fatalf("%d bytes left", got)
 	}
 }

@@ -42,8 +42,8 @@ type Bootstrap struct {
 // Pair is one key with its value. Key is a routing key.
 type Pair struct{ Key, Value []byte }
 
-// NewBootstrap gives the nodes ids from 1 on in their order, and sorts the split keys. Errors wrap ErrInvalid.
-func NewBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) {
+// newBootstrap gives the nodes ids from 1 on in their order, and sorts the split keys. Errors wrap ErrInvalid.
+func newBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) {
 	f := &Bootstrap{Cluster: c, Nodes: slices.Clone(nodes)}
 	if len(nodes) == 0 {
 		return nil, fmt.Errorf("a new cluster needs at least one node: %w", ErrInvalid)
@@ -62,20 +62,20 @@ func NewBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) 
 	}
 	slices.SortFunc(f.Splits, bytes.Compare)
 	f.Splits = slices.CompactFunc(f.Splits, bytes.Equal)
-	if n := len(f.Append(nil)); n > maxBootstrap {
+	if n := len(f.appendTo(nil)); n > maxBootstrap {
 		return nil, fmt.Errorf("the nodes and split keys take %d bytes, but the limit is %d; start with fewer shards: %w",
 			n, maxBootstrap, ErrInvalid)
 	}
 	return f, nil
 }
 
-// Append encodes:
+// appendTo encodes:
 //
 //	u8 version | u32 length | cluster record | u32 nodes | nodes x { u32 length | node record }
 //	u32 splits | splits x text | u32 cluster version iff layout 2
 //
 // Layout 1 stands for the first cluster version.
-func (f *Bootstrap) Append(buf []byte) []byte {
+func (f *Bootstrap) appendTo(buf []byte) []byte {
 	sized := func(app func([]byte) []byte) {
 		at := len(buf)
 		buf = app(append(buf, 0, 0, 0, 0))
@@ -86,7 +86,7 @@ func (f *Bootstrap) Append(buf []byte) []byte {
 	} else {
 		buf = append(buf, recordVersion)
 	}
-	sized(f.Cluster.Append)
+	sized(f.Cluster.appendTo)
 	buf = binary.BigEndian.AppendUint32(buf, uint32(len(f.Nodes)))
 	for i := range f.Nodes {
 		sized(f.Nodes[i].Append)
@@ -101,7 +101,7 @@ func (f *Bootstrap) Append(buf []byte) []byte {
 	return buf
 }
 
-// DecodeBootstrap is the reverse of Append; errors wrap base.ErrCorrupt.
+// DecodeBootstrap is the reverse of appendTo; errors wrap base.ErrCorrupt.
 func DecodeBootstrap(b []byte) (*Bootstrap, error) {
 	r, layout := newReaderOf("bootstrap record", b, bootstrapV2)
 	f := &Bootstrap{}
@@ -188,17 +188,17 @@ func (f *Bootstrap) Contents() []Pair {
 	meta, shards := f.Descriptors()
 	next, unused := f.numbering()
 	pairs := []Pair{
-		{ClusterKey(), f.Cluster.Append(nil)},
-		{BootstrapKey(), f.Append(nil)},
+		{ClusterKey(), f.Cluster.appendTo(nil)},
+		{BootstrapKey(), f.appendTo(nil)},
 		{counterKey(ShardIDs), appendNumber(nil, uint64(base.MetaShard)+1+uint64(len(shards)))},
 		{counterKey(NodeIDs), appendNumber(nil, uint64(next))},
-		{indexKey(meta.End), (&Shard{Desc: meta}).Append(nil)},
+		{indexKey(meta.End), (&Shard{Desc: meta}).appendTo(nil)},
 	}
 	for i := range f.Nodes {
 		pairs = append(pairs, Pair{NodeKey(f.Nodes[i].ID), f.Nodes[i].Append(nil)})
 	}
 	for _, d := range shards {
-		pairs = append(pairs, Pair{indexKey(d.End), (&Shard{Desc: d, Creating: true}).Append(nil)})
+		pairs = append(pairs, Pair{indexKey(d.End), (&Shard{Desc: d, Creating: true}).appendTo(nil)})
 	}
 	if len(unused) > 0 {
 		pairs = append(pairs, Pair{unusedKey(), appendNumbers(nil, unused)})
@@ -217,7 +217,7 @@ func (f *Bootstrap) Contents() []Pair {
 func RebuildContents(c Cluster, nodes []Node, shards []*base.Descriptor, nextShard base.ShardID, nextNode base.StoreID,
 	nextJob JobID) ([]Pair, error) {
 	pairs := []Pair{
-		{ClusterKey(), c.Append(nil)},
+		{ClusterKey(), c.appendTo(nil)},
 		{counterKey(ShardIDs), appendNumber(nil, uint64(nextShard))},
 		{counterKey(NodeIDs), appendNumber(nil, uint64(nextNode))},
 		{counterKey(JobIDs), appendNumber(nil, uint64(nextJob))},
@@ -238,7 +238,7 @@ func RebuildContents(c Cluster, nodes []Node, shards []*base.Descriptor, nextSha
 		if d.Shard >= nextShard || len(d.End) > maxIndexEnd {
 			return nil, fmt.Errorf("the id of shard %s is not below the next free id %s: %w", d, nextShard, ErrInvalid)
 		}
-		pairs = append(pairs, Pair{indexKey(d.End), (&Shard{Desc: d}).Append(nil)})
+		pairs = append(pairs, Pair{indexKey(d.End), (&Shard{Desc: d}).appendTo(nil)})
 	}
 	slices.SortFunc(pairs, func(a, b Pair) int { return bytes.Compare(a.Key, b.Key) })
 	return pairs, nil

@@ -23,7 +23,7 @@ func firstShards(t *testing.T, v clusterversion.Version, zones string, shards in
 	for i := range shards - 1 {
 		splits = append(splits, fmt.Appendf(nil, "k%03d", i))
 	}
-	f, err := NewBootstrap(sampleCluster(), nodes, splits)
+	f, err := newBootstrap(sampleCluster(), nodes, splits)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -20,7 +20,7 @@ func TestFirstShardsCoverTheUserSpaceAndSpreadTheirLeaders(t *testing.T) {
 		for i := range 59 {
 			splits = append(splits, fmt.Appendf(nil, "k%02d", 58-i))
 		}
-		f, err := NewBootstrap(sampleCluster(), ns, splits)
+		f, err := newBootstrap(sampleCluster(), ns, splits)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -70,11 +70,11 @@ func TestBootstrapRefusesWhatItCannotStore(t *testing.T) {
 		"long split":    {one, [][]byte{make([]byte, MaxSplitKey+1)}},
 		"too much data": {one, manySplits(400)},
 	} {
-		if _, err := NewBootstrap(sampleCluster(), c.nodes, c.splits); !errors.Is(err, ErrInvalid) {
+		if _, err := newBootstrap(sampleCluster(), c.nodes, c.splits); !errors.Is(err, ErrInvalid) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := NewBootstrap(sampleCluster(), one, [][]byte{make([]byte, MaxSplitKey)}); err != nil {
+	if _, err := newBootstrap(sampleCluster(), one, [][]byte{make([]byte, MaxSplitKey)}); err != nil {
 		t.Errorf("longest split key: %v", err)
 	}
 }

@@ -108,7 +108,7 @@ func TestRegistrationOfAnOldIncarnationIsRefused(t *testing.T) {
 }
 
 func TestLookupFindsTheShardOfEveryKey(t *testing.T) {
-	f, err := NewBootstrap(sampleCluster(), sampleNodes(), [][]byte{
+	f, err := newBootstrap(sampleCluster(), sampleNodes(), [][]byte{
 		[]byte("b"), []byte("b\x00"), []byte("bb"),
 		bytes.Repeat([]byte{0xff}, MaxSplitKey), bytes.Repeat([]byte{'m'}, MaxSplitKey),
 	})
@@ -167,7 +167,7 @@ func checkLookup(t *testing.T, d *Directory, key []byte, want []*base.Descriptor
 }
 
 func TestListShardsPagesThroughAllOnceMetaFirst(t *testing.T) {
-	f, err := NewBootstrap(sampleCluster(), sampleNodes(), manySplits(40))
+	f, err := newBootstrap(sampleCluster(), sampleNodes(), manySplits(40))
 	if err != nil {
 		t.Fatal(err)
 	}

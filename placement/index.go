@@ -41,7 +41,7 @@ func (d *Directory) indexRows(ctx context.Context, lo []byte, page int) iter.Seq
 				return
 			}
 			for _, r := range rows {
-				s, err := DecodeShard(r.Value)
+				s, err := decodeShard(r.Value)
 				if !yield(indexRow{r, s}, err) || err != nil {
 					return
 				}
@@ -97,7 +97,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 		if err != nil {
 			return nil, fmt.Errorf("look up key %x: %w", key, err)
 		}
-		return decodeRows(rows, DecodeShard)
+		return decodeRows(rows, decodeShard)
 	}
 	rows, err := d.kv.Scan(ctx, indexFrom(key), hi, 1, false)
 	if err != nil {
@@ -114,7 +114,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 		}
 		rows = append(rows, more...)
 	}
-	return decodeRows(rows, DecodeShard)
+	return decodeRows(rows, decodeShard)
 }
 
 // ListShards returns a page of index records: first the meta shard, then the user shards in key order. after is the
@@ -191,7 +191,7 @@ func (d *Directory) MarkCreated(ctx context.Context, shards []*base.Descriptor) 
 		var steps []wire.Sub
 		for _, desc := range shards {
 			key := indexKey(desc.End)
-			s, ver, err := getRecord(ctx, d.kv, key, DecodeShard)
+			s, ver, err := getRecord(ctx, d.kv, key, decodeShard)
 			if err != nil {
 				return nil, err
 			}
@@ -199,7 +199,7 @@ func (d *Directory) MarkCreated(ctx context.Context, shards []*base.Descriptor) 
 				continue
 			}
 			s.Creating = false
-			steps = append(steps, checkVersion(key, ver), wire.Sub{Code: wire.OpPut, Key: key, Value: s.Append(nil)})
+			steps = append(steps, checkVersion(key, ver), wire.Sub{Code: wire.OpPut, Key: key, Value: s.appendTo(nil)})
 		}
 		return steps, nil
 	})
@@ -236,7 +236,7 @@ func (d *Directory) PutDescriptor(ctx context.Context, desc *base.Descriptor) er
 		if !replaced {
 			steps = append(steps, checkVersion(put.Key, 0))
 		}
-		put.Value = (&Shard{Desc: desc, Creating: creating}).Append(nil)
+		put.Value = (&Shard{Desc: desc, Creating: creating}).appendTo(nil)
 		return append(steps, put), nil
 	})
 }

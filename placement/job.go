@@ -238,7 +238,7 @@ const (
 	jobVersion2 = 2
 )
 
-// Append encodes:
+// appendTo encodes:
 //
 //	u8 version | u64 id | u64 rev | u64 owner
 //	u8 kind | u64 shard | u64 from | u64 to | u8 flags (1: learner, 2: replicas) | u64 rate | u64 replica
@@ -249,7 +249,7 @@ const (
 //	u16 keys x text | u32 parts | u8 by | text start | text end | u64 right | u8 origin | text reason
 //	u64 version | u64 merge | moves x u64 from
 //	version 3: text asker
-func (j *Job) Append(buf []byte) []byte {
+func (j *Job) appendTo(buf []byte) []byte {
 	u64 := binary.BigEndian.AppendUint64
 	layout := byte(jobVersion2)
 	if j.Spec.Asker != "" {
@@ -321,8 +321,8 @@ func truncate(s string) string {
 	return s
 }
 
-// DecodeJob is the reverse of Append; errors wrap base.ErrCorrupt.
-func DecodeJob(b []byte) (*Job, error) {
+// decodeJob is the reverse of appendTo; errors wrap base.ErrCorrupt.
+func decodeJob(b []byte) (*Job, error) {
 	r, version := newReaderOf("job record", b, jobVersion)
 	j := &Job{ID: JobID(r.u64()), Rev: r.u64(), Owner: r.u64()}
 	j.Spec = JobSpec{
@@ -358,7 +358,7 @@ func DecodeJob(b []byte) (*Job, error) {
 	if err := r.end(); err != nil {
 		return nil, err
 	}
-	if err := j.Validate(); err != nil {
+	if err := j.validate(); err != nil {
 		return nil, fmt.Errorf("%w: %w", err, base.ErrCorrupt)
 	}
 	return j, nil
@@ -390,8 +390,8 @@ func (r *reader) flags(known byte) byte {
 	return f
 }
 
-// Validate checks what must hold for every stored job. The error names the field.
-func (j *Job) Validate() error {
+// validate checks what must hold for every stored job. The error names the field.
+func (j *Job) validate() error {
 	switch {
 	case j.ID == 0:
 		return fmt.Errorf("the job has no id")

@@ -78,7 +78,7 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 		s.now += p
 	case "takeover":
 		s.watch = StallDetector{}
-		j, err := DecodeJob(s.j.Append(nil))
+		j, err := decodeJob(s.j.appendTo(nil))
 		if err != nil {
 			t.Fatal(err)
 		}

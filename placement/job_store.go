@@ -77,7 +77,7 @@ func (d *Directory) createJob(ctx context.Context, j *Job, f *DriverToken) error
 		return fmt.Errorf("create job: %w", err)
 	}
 	j.ID, j.Rev = JobID(id), 1
-	if err := j.Validate(); err != nil {
+	if err := j.validate(); err != nil {
 		return fmt.Errorf("create job: %w: %w", err, ErrInvalid)
 	}
 	return d.retry(ctx, "create job", func() ([]wire.Sub, error) {
@@ -90,7 +90,7 @@ func (d *Directory) createJob(ctx context.Context, j *Job, f *DriverToken) error
 			return nil, err
 		}
 		steps = append(append(steps, checkVersion(jobKey(j.ID), 0)), take...)
-		steps = append(steps, wire.Sub{Code: wire.OpPut, Key: jobKey(j.ID), Value: j.Append(nil)})
+		steps = append(steps, wire.Sub{Code: wire.OpPut, Key: jobKey(j.ID), Value: j.appendTo(nil)})
 		if j.Spec.Kind == JobDrain {
 			mode := DrainLeaders
 			if j.Spec.Replicas {
@@ -140,12 +140,12 @@ func (d *Directory) takeLocks(ctx context.Context, j, old *Job) ([]wire.Sub, err
 // was read, or has a later Owner. *BusyError means that the shard of a new move is locked. After any other error the job
 // may or may not have been saved, and the call can be repeated.
 func (d *Directory) PutJob(ctx context.Context, j *Job) error {
-	if err := j.Validate(); err != nil {
+	if err := j.validate(); err != nil {
 		return fmt.Errorf("save job: %w: %w", err, ErrInvalid)
 	}
 	next := *j
 	next.Rev++
-	value := next.Append(nil)
+	value := next.appendTo(nil)
 	err := d.retry(ctx, "save job "+j.ID.String(), func() ([]wire.Sub, error) {
 		v, ver, err := d.kv.Get(ctx, jobKey(j.ID))
 		if err != nil {
@@ -157,7 +157,7 @@ func (d *Directory) PutJob(ctx context.Context, j *Job) error {
 		if bytes.Equal(v, value) {
 			return nil, nil // an earlier attempt has succeeded, and its answer was lost
 		}
-		old, err := DecodeJob(v)
+		old, err := decodeJob(v)
 		if err != nil {
 			return nil, err
 		}
@@ -214,7 +214,7 @@ func (d *Directory) alreadyEnded(ctx context.Context, id JobID, value []byte) er
 func (d *Directory) Job(ctx context.Context, id JobID) (*Job, error) {
 	// A job may end between the two reads, but it never starts again.
 	for _, key := range [][]byte{jobKey(id), endedKey(id)} {
-		if j, ver, err := readRecord(ctx, d.kv, "job "+id.String(), key, DecodeJob); err != nil || ver != 0 {
+		if j, ver, err := readRecord(ctx, d.kv, "job "+id.String(), key, decodeJob); err != nil || ver != 0 {
 			return j, err
 		}
 	}
@@ -249,7 +249,7 @@ func (d *Directory) scanJobs(ctx context.Context, tag byte, limit int, reverse b
 	if err != nil {
 		return nil, fmt.Errorf("read jobs: %w", err)
 	}
-	return decodeRows(rows, DecodeJob)
+	return decodeRows(rows, decodeJob)
 }
 
 // ErrEnded refuses to cancel a job that has ended otherwise.
@@ -270,12 +270,12 @@ func (d *Directory) CancelJob(ctx context.Context, id JobID) (*Job, error) {
 			}
 			return nil, err
 		}
-		if out, err = DecodeJob(v); err != nil || out.State == JobCancelling {
+		if out, err = decodeJob(v); err != nil || out.State == JobCancelling {
 			return nil, err
 		}
 		out.State = JobCancelling
 		out.Rev++
-		return replace(jobKey(id), ver, out.Append(nil)), nil
+		return replace(jobKey(id), ver, out.appendTo(nil)), nil
 	})
 	if err != nil {
 		return nil, err

@@ -210,7 +210,7 @@ func TestTheHistoryIsBounded(t *testing.T) {
 	for id := range JobID(EndedJobs + 700) {
 		j := moveJob(2)
 		j.ID, j.State = id+1, JobDone
-		kv.rows[string(endedKey(j.ID))] = Row{Key: endedKey(j.ID), Value: j.Append(nil), Version: 1}
+		kv.rows[string(endedKey(j.ID))] = Row{Key: endedKey(j.ID), Value: j.appendTo(nil), Version: 1}
 	}
 	if err := d.TrimJobs(ctx, EndedJobs); err != nil {
 		t.Fatal(err)

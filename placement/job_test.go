@@ -51,7 +51,7 @@ func sampleJobs() []*Job {
 func TestJobRecordsMatchTheGoldenFile(t *testing.T) {
 	var b strings.Builder
 	for _, j := range sampleJobs() {
-		fmt.Fprintf(&b, "%s %s %x\n", j.Spec.Kind, j.State, j.Append(nil))
+		fmt.Fprintf(&b, "%s %s %x\n", j.Spec.Kind, j.State, j.appendTo(nil))
 	}
 	fmt.Fprintf(&b, "job key %x\n", jobKey(258))
 	fmt.Fprintf(&b, "ended job key %x\n", endedKey(258))
@@ -64,28 +64,28 @@ func TestJobRecordsMatchTheGoldenFile(t *testing.T) {
 
 func TestJobRecordsReadBackAsTheyWereWritten(t *testing.T) {
 	for _, j := range sampleJobs() {
-		enc := j.Append(nil)
-		got, err := DecodeJob(enc)
+		enc := j.appendTo(nil)
+		got, err := decodeJob(enc)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if !reflect.DeepEqual(got, j) {
 			t.Errorf("got  %+v\nwant %+v", got, j)
 		}
-		if !bytes.Equal(j.Clone().Append(nil), enc) {
+		if !bytes.Equal(j.Clone().appendTo(nil), enc) {
 			t.Errorf("%s: a clone encodes differently", j.ID)
 		}
 		newer := bytes.Clone(enc)
 		newer[0] = jobVersion + 1
-		if _, err := DecodeJob(newer); !errors.Is(err, base.ErrCorrupt) {
+		if _, err := decodeJob(newer); !errors.Is(err, base.ErrCorrupt) {
 			t.Errorf("a newer layout: %v", err)
 		}
 		for i := range enc {
-			if _, err := DecodeJob(enc[:i]); !errors.Is(err, base.ErrCorrupt) {
+			if _, err := decodeJob(enc[:i]); !errors.Is(err, base.ErrCorrupt) {
 				t.Fatalf("%s cut to %d bytes: %v", j.ID, i, err)
 			}
 		}
-		if _, err := DecodeJob(append(bytes.Clone(enc), 0)); !errors.Is(err, base.ErrCorrupt) {
+		if _, err := decodeJob(append(bytes.Clone(enc), 0)); !errors.Is(err, base.ErrCorrupt) {
 			t.Errorf("%s with a byte more: %v", j.ID, err)
 		}
 	}
@@ -93,21 +93,21 @@ func TestJobRecordsReadBackAsTheyWereWritten(t *testing.T) {
 
 func FuzzJobsDecodeToWhatEncodesTheSame(f *testing.F) {
 	for _, j := range sampleJobs() {
-		f.Add(j.Append(nil))
+		f.Add(j.appendTo(nil))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		j, err := DecodeJob(b)
+		j, err := decodeJob(b)
 		if err != nil {
 			if !errors.Is(err, base.ErrCorrupt) {
 				t.Fatalf("%v does not wrap ErrCorrupt", err)
 			}
 			return
 		}
-		again, err := DecodeJob(j.Append(nil))
+		again, err := decodeJob(j.appendTo(nil))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !bytes.Equal(again.Append(nil), j.Append(nil)) {
+		if !bytes.Equal(again.appendTo(nil), j.appendTo(nil)) {
 			t.Fatalf("%+v is not stable", j)
 		}
 	})
@@ -120,7 +120,7 @@ func TestLongTextsAndListsOfAJobAreCut(t *testing.T) {
 		j.AddFinding(fmt.Sprintf("finding %d %s", i, strings.Repeat("y", 2000)))
 		j.Steps = append(j.Steps, Step{Name: "s", State: StepDone})
 	}
-	got, err := DecodeJob(j.Append(nil))
+	got, err := decodeJob(j.appendTo(nil))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,7 +130,7 @@ func TestLongTextsAndListsOfAJobAreCut(t *testing.T) {
 	if last := got.Findings[maxFindings-1]; !strings.Contains(last, "more was found") {
 		t.Errorf("last finding %q", last)
 	}
-	if n := len(j.Append(nil)); n > base.MaxValueSize {
+	if n := len(j.appendTo(nil)); n > base.MaxValueSize {
 		t.Errorf("record of %d bytes", n)
 	}
 }

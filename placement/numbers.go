@@ -146,7 +146,8 @@ func decodeNumbers(b []byte) ([]numbers, error) {
 	return all, nil
 }
 
-// NewNumberedBootstrap is NewBootstrap for nodes that bring their numbers. Those with ID 0 get the lowest that are left.
+// NewNumberedBootstrap returns the record of a new cluster. A node keeps the id that it brings, and those with ID 0 get the lowest
+// that are left. Errors wrap ErrInvalid.
 func NewNumberedBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) {
 	taken := map[base.StoreID]string{}
 	for _, n := range nodes {
@@ -161,7 +162,7 @@ func NewNumberedBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap,
 		}
 		taken[n.ID] = n.Address
 	}
-	f, err := NewBootstrap(c, nodes, splits)
+	f, err := newBootstrap(c, nodes, splits)
 	if err != nil {
 		return nil, err
 	}

@@ -114,7 +114,7 @@ func TestFirstNodesHaveTheNumbersThatTheyBring(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f, err = DecodeBootstrap(f.Append(nil))
+	f, err = DecodeBootstrap(f.appendTo(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -27,14 +27,14 @@ type Cluster struct {
 	CreatedMS uint64
 }
 
-// Append encodes: u8 version | 16 cluster id | u64 created ms.
-func (c *Cluster) Append(buf []byte) []byte {
+// appendTo encodes: u8 version | 16 cluster id | u64 created ms.
+func (c *Cluster) appendTo(buf []byte) []byte {
 	buf = append(buf, recordVersion)
 	buf = append(buf, c.ID[:]...)
 	return binary.BigEndian.AppendUint64(buf, c.CreatedMS)
 }
 
-// DecodeCluster is the reverse of Append; errors wrap base.ErrCorrupt.
+// DecodeCluster is the reverse of appendTo; errors wrap base.ErrCorrupt.
 func DecodeCluster(b []byte) (Cluster, error) {
 	r := newReader("cluster record", b)
 	var c Cluster
@@ -134,13 +134,13 @@ type Shard struct {
 
 const flagCreating = 1
 
-// Append encodes: u8 version | u8 flags (1: creating) | descriptor.
-func (s *Shard) Append(buf []byte) []byte {
+// appendTo encodes: u8 version | u8 flags (1: creating) | descriptor.
+func (s *Shard) appendTo(buf []byte) []byte {
 	return s.Desc.Append(append(buf, recordVersion, flagIf(s.Creating, flagCreating)))
 }
 
-// DecodeShard is the reverse of Append; errors wrap base.ErrCorrupt.
-func DecodeShard(b []byte) (Shard, error) {
+// decodeShard is the reverse of appendTo; errors wrap base.ErrCorrupt.
+func decodeShard(b []byte) (Shard, error) {
 	r := newReader("index record", b)
 	flags := r.flags(flagCreating)
 	if r.Err != nil {

@@ -34,7 +34,7 @@ func sampleNodes() []Node {
 
 func sampleBootstrap(t testing.TB) *Bootstrap {
 	t.Helper()
-	f, err := NewBootstrap(sampleCluster(), sampleNodes(), [][]byte{[]byte("t"), []byte("g"), []byte("t")})
+	f, err := newBootstrap(sampleCluster(), sampleNodes(), [][]byte{[]byte("t"), []byte("g"), []byte("t")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,10 +55,10 @@ func TestRecordsMatchTheGoldenFile(t *testing.T) {
 	meta, _ := sampleBootstrap(t).Descriptors()
 	c := sampleCluster()
 	var b strings.Builder
-	fmt.Fprintf(&b, "cluster %x\n", c.Append(nil))
+	fmt.Fprintf(&b, "cluster %x\n", c.appendTo(nil))
 	fmt.Fprintf(&b, "node %x\n", n.Append(nil))
-	fmt.Fprintf(&b, "shard %x\n", (&Shard{Desc: meta}).Append(nil))
-	fmt.Fprintf(&b, "shard creating %x\n", (&Shard{Desc: meta, Creating: true}).Append(nil))
+	fmt.Fprintf(&b, "shard %x\n", (&Shard{Desc: meta}).appendTo(nil))
+	fmt.Fprintf(&b, "shard creating %x\n", (&Shard{Desc: meta, Creating: true}).appendTo(nil))
 	fmt.Fprintf(&b, "number %x\n", appendNumber(nil, 258))
 	fmt.Fprintf(&b, "nonce key %x\n", nonceKey([]byte("12345678")))
 	access := sampleAccess()
@@ -78,10 +78,10 @@ func TestRecordsOfAnotherLayoutVersionOrLengthAreRefused(t *testing.T) {
 		enc    []byte
 		decode func([]byte) error
 	}{
-		"cluster":  {f.Cluster.Append(nil), func(b []byte) error { _, err := DecodeCluster(b); return err }},
+		"cluster":  {f.Cluster.appendTo(nil), func(b []byte) error { _, err := DecodeCluster(b); return err }},
 		"node":     {f.Nodes[0].Append(nil), func(b []byte) error { _, err := DecodeNode(b); return err }},
-		"shard":    {(&Shard{Desc: meta}).Append(nil), func(b []byte) error { _, err := DecodeShard(b); return err }},
-		"founding": {f.Append(nil), func(b []byte) error { _, err := DecodeBootstrap(b); return err }},
+		"shard":    {(&Shard{Desc: meta}).appendTo(nil), func(b []byte) error { _, err := decodeShard(b); return err }},
+		"founding": {f.appendTo(nil), func(b []byte) error { _, err := DecodeBootstrap(b); return err }},
 		"access":   {(&Access{Version: 3}).Append(nil), func(b []byte) error { _, err := DecodeAccess(b); return err }},
 		"number":   {appendNumber(nil, 3), func(b []byte) error { _, err := decodeNumber("number", b); return err }},
 	} {
@@ -107,24 +107,24 @@ func TestRecordsOfAnotherLayoutVersionOrLengthAreRefused(t *testing.T) {
 func FuzzRecordsDecodeToWhatEncodesTheSame(f *testing.F) {
 	fo := sampleBootstrap(f)
 	meta, _ := fo.Descriptors()
-	f.Add(fo.Cluster.Append(nil))
+	f.Add(fo.Cluster.appendTo(nil))
 	f.Add(fo.Nodes[0].Append(nil))
-	f.Add(fo.Append(nil))
-	f.Add((&Shard{Desc: meta, Creating: true}).Append(nil))
+	f.Add(fo.appendTo(nil))
+	f.Add((&Shard{Desc: meta, Creating: true}).appendTo(nil))
 	f.Add(appendNumber(nil, 7))
 	access := sampleAccess()
 	f.Add(access.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if c, err := DecodeCluster(b); err == nil && !bytes.Equal(c.Append(nil), b) {
+		if c, err := DecodeCluster(b); err == nil && !bytes.Equal(c.appendTo(nil), b) {
 			t.Errorf("cluster %s", hex.EncodeToString(b))
 		}
 		if n, err := DecodeNode(b); err == nil && !bytes.Equal(n.Append(nil), b) {
 			t.Errorf("node %s", hex.EncodeToString(b))
 		}
-		if s, err := DecodeShard(b); err == nil && !bytes.Equal(s.Append(nil), b) {
+		if s, err := decodeShard(b); err == nil && !bytes.Equal(s.appendTo(nil), b) {
 			t.Errorf("shard %s", hex.EncodeToString(b))
 		}
-		if fo, err := DecodeBootstrap(b); err == nil && !bytes.Equal(fo.Append(nil), b) {
+		if fo, err := DecodeBootstrap(b); err == nil && !bytes.Equal(fo.appendTo(nil), b) {
 			t.Errorf("founding %s", hex.EncodeToString(b))
 		}
 		if a, err := DecodeAccess(b); err == nil && !bytes.Equal(a.Append(nil), b) {
@@ -135,7 +135,7 @@ func FuzzRecordsDecodeToWhatEncodesTheSame(f *testing.F) {
 
 func TestBootstrapRecordReadsBackAsWritten(t *testing.T) {
 	f := sampleBootstrap(t)
-	got, err := DecodeBootstrap(f.Append(nil))
+	got, err := DecodeBootstrap(f.appendTo(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -87,11 +87,11 @@ func (l BalanceLimits) Or(o BalanceLimits) BalanceLimits {
 	}
 }
 
-// Append encodes:
+// appendTo encodes:
 //
 //	u8 version | u16 paused | u32 operators | u32 node snapshots | u32 node transfers | u64 down after ms
 //	u64 split bytes | u64 merge bytes | u64 merge age ms | u64 split requests x 1000
-func (b *Balance) Append(buf []byte) []byte {
+func (b *Balance) appendTo(buf []byte) []byte {
 	u32, u64 := binary.BigEndian.AppendUint32, binary.BigEndian.AppendUint64
 	buf = binary.BigEndian.AppendUint16(append(buf, recordVersion), uint16(b.Paused))
 	buf = u32(u32(u32(buf, b.Operators), b.NodeSnapshots), b.NodeTransfers)
@@ -100,8 +100,8 @@ func (b *Balance) Append(buf []byte) []byte {
 	return u64(buf, uint64(b.SplitRequests*1000))
 }
 
-// DecodeBalance is the reverse of Append; errors wrap base.ErrCorrupt.
-func DecodeBalance(buf []byte) (Balance, error) {
+// decodeBalance is the reverse of appendTo; errors wrap base.ErrCorrupt.
+func decodeBalance(buf []byte) (Balance, error) {
 	r := newReader("balance record", buf)
 	b := Balance{Paused: Part(r.u16())}
 	b.Operators, b.NodeSnapshots, b.NodeTransfers = uint32(r.u32()), uint32(r.u32()), uint32(r.u32())
@@ -154,7 +154,7 @@ const minSplitBytes = 64 << 10
 
 // Balance returns what people have set of the driver.
 func (d *Directory) Balance(ctx context.Context) (Balance, error) {
-	b, _, err := getRecord(ctx, d.kv, balanceKey(), DecodeBalance)
+	b, _, err := getRecord(ctx, d.kv, balanceKey(), decodeBalance)
 	return b, err
 }
 
@@ -162,7 +162,7 @@ func (d *Directory) Balance(ctx context.Context) (Balance, error) {
 func (d *Directory) UpdateBalance(ctx context.Context, change func(*Balance) error) (Balance, error) {
 	var out Balance
 	err := d.retry(ctx, "change the placement driver's settings", func() ([]wire.Sub, error) {
-		b, ver, err := getRecord(ctx, d.kv, balanceKey(), DecodeBalance)
+		b, ver, err := getRecord(ctx, d.kv, balanceKey(), decodeBalance)
 		if err != nil {
 			return nil, err
 		}
@@ -173,7 +173,7 @@ func (d *Directory) UpdateBalance(ctx context.Context, change func(*Balance) err
 		if err := out.Validate(); err != nil || out == b {
 			return nil, err
 		}
-		return replace(balanceKey(), ver, out.Append(nil)), nil
+		return replace(balanceKey(), ver, out.appendTo(nil)), nil
 	})
 	return out, err
 }
@@ -188,14 +188,14 @@ type Rules struct {
 	YAML     string
 }
 
-// Append encodes: u8 version | u64 revision | u32 length | yaml.
-func (r *Rules) Append(buf []byte) []byte {
+// appendTo encodes: u8 version | u64 revision | u32 length | yaml.
+func (r *Rules) appendTo(buf []byte) []byte {
 	buf = binary.BigEndian.AppendUint64(append(buf, recordVersion), r.Revision)
 	return append(binary.BigEndian.AppendUint32(buf, uint32(len(r.YAML))), r.YAML...)
 }
 
-// DecodeRules is the reverse of Append; errors wrap base.ErrCorrupt.
-func DecodeRules(b []byte) (Rules, error) {
+// decodeRules is the reverse of appendTo; errors wrap base.ErrCorrupt.
+func decodeRules(b []byte) (Rules, error) {
 	r := newReader("rules record", b)
 	out := Rules{Revision: r.u64(), YAML: string(r.Take(r.u32()))}
 	if err := r.end(); err != nil {
@@ -210,7 +210,7 @@ func DecodeRules(b []byte) (Rules, error) {
 
 // Rules returns the placement rules; revision 0 if none were set.
 func (d *Directory) Rules(ctx context.Context) (Rules, error) {
-	r, _, err := readRecord(ctx, d.kv, "rules", rulesKey(), DecodeRules)
+	r, _, err := readRecord(ctx, d.kv, "rules", rulesKey(), decodeRules)
 	return r, err
 }
 
@@ -237,7 +237,7 @@ func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) 
 	}
 	var out Rules
 	err := d.retry(ctx, "set rules", func() ([]wire.Sub, error) {
-		have, ver, err := getRecord(ctx, d.kv, rulesKey(), DecodeRules)
+		have, ver, err := getRecord(ctx, d.kv, rulesKey(), decodeRules)
 		if err != nil {
 			return nil, err
 		}
@@ -248,7 +248,7 @@ func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) 
 			return nil, fmt.Errorf("the placement rules have revision %d, not %d: %w", out.Revision, revision, ErrStale)
 		}
 		out = Rules{Revision: out.Revision + 1, YAML: yaml}
-		return replace(rulesKey(), ver, out.Append(nil)), nil
+		return replace(rulesKey(), ver, out.appendTo(nil)), nil
 	})
 	return out, err
 }
@@ -274,8 +274,8 @@ func (v *Versions) Append(buf []byte) []byte {
 	return append(buf, flagIf(v.Paused, flagPaused))
 }
 
-// DecodeVersions is the reverse of Append; errors wrap base.ErrCorrupt.
-func DecodeVersions(b []byte) (Versions, error) {
+// decodeVersions is the reverse of Append; errors wrap base.ErrCorrupt.
+func decodeVersions(b []byte) (Versions, error) {
 	r := newReader("version record", b)
 	v := Versions{Active: clusterversion.Version(r.u32()), Accepted: clusterversion.Version(r.u32())}
 	v.Paused = r.flags(flagPaused) != 0
@@ -296,7 +296,7 @@ func (d *Directory) Versions(ctx context.Context) (Versions, error) {
 }
 
 func (d *Directory) versions(ctx context.Context) (Versions, uint64, error) {
-	v, ver, err := readRecord(ctx, d.kv, "the cluster's version", versionKey(), DecodeVersions)
+	v, ver, err := readRecord(ctx, d.kv, "the cluster's version", versionKey(), decodeVersions)
 	if err == nil && ver == 0 {
 		v = Versions{Active: clusterversion.V1, Accepted: clusterversion.V1}
 	}

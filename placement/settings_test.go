@@ -36,8 +36,8 @@ func sampleLife() []LifeEvent {
 func TestRecordsOfTheDriverMatchTheGoldenFile(t *testing.T) {
 	bal := sampleBalance()
 	var b strings.Builder
-	fmt.Fprintf(&b, "balance %x %x\n", balanceKey(), bal.Append(nil))
-	fmt.Fprintf(&b, "rules %x %x\n", rulesKey(), (&Rules{Revision: 3, YAML: "rules: []\n"}).Append(nil))
+	fmt.Fprintf(&b, "balance %x %x\n", balanceKey(), bal.appendTo(nil))
+	fmt.Fprintf(&b, "rules %x %x\n", rulesKey(), (&Rules{Revision: 3, YAML: "rules: []\n"}).appendTo(nil))
 	sub := commissionSub(258, Decommissioned)
 	fmt.Fprintf(&b, "commission %x %x\n", sub.Key, sub.Value)
 	fmt.Fprintf(&b, "term %x %x\n", driverKey(), appendNumber(nil, 9))
@@ -52,13 +52,13 @@ func TestRecordsOfTheDriverReadBackAsTheyWereWritten(t *testing.T) {
 		again  func([]byte) ([]byte, error)
 		refuse []byte
 	}{
-		"balance": {bal.Append(nil), func(b []byte) ([]byte, error) {
-			got, err := DecodeBalance(b)
-			return got.Append(nil), err
+		"balance": {bal.appendTo(nil), func(b []byte) ([]byte, error) {
+			got, err := decodeBalance(b)
+			return got.appendTo(nil), err
 		}, []byte{1, 0x80, 0, 47: 0}},
-		"rules": {(&Rules{Revision: 3, YAML: "rules: []\n"}).Append(nil), func(b []byte) ([]byte, error) {
-			got, err := DecodeRules(b)
-			return got.Append(nil), err
+		"rules": {(&Rules{Revision: 3, YAML: "rules: []\n"}).appendTo(nil), func(b []byte) ([]byte, error) {
+			got, err := decodeRules(b)
+			return got.appendTo(nil), err
 		}, []byte{1, 12: 0}},
 		"commission": {commissionSub(2, Removed).Value, func(b []byte) ([]byte, error) {
 			got, err := decodeCommission(b)
@@ -89,19 +89,19 @@ func TestRecordsOfTheDriverReadBackAsTheyWereWritten(t *testing.T) {
 
 func FuzzRecordsOfTheDriverDecodeToWhatEncodesTheSame(f *testing.F) {
 	bal := sampleBalance()
-	f.Add(bal.Append(nil))
-	f.Add((&Rules{Revision: 3, YAML: "rules: []\n"}).Append(nil))
+	f.Add(bal.appendTo(nil))
+	f.Add((&Rules{Revision: 3, YAML: "rules: []\n"}).appendTo(nil))
 	f.Add(commissionSub(2, Removed).Value)
 	f.Add(appendLife(nil, sampleLife()))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if got, err := DecodeRules(b); err == nil && !bytes.Equal(got.Append(nil), b) {
+		if got, err := decodeRules(b); err == nil && !bytes.Equal(got.appendTo(nil), b) {
 			t.Errorf("rules %x", b)
 		}
 		if got, err := decodeCommission(b); err == nil && !bytes.Equal(commissionSub(1, got).Value, b) {
 			t.Errorf("commission %x", b)
 		}
-		if got, err := DecodeBalance(b); err == nil {
-			if again, err := DecodeBalance(got.Append(nil)); err != nil || again.Paused != got.Paused {
+		if got, err := decodeBalance(b); err == nil {
+			if again, err := decodeBalance(got.appendTo(nil)); err != nil || again.Paused != got.Paused {
 				t.Errorf("balance %x: %+v, again %+v %v", b, got, again, err)
 			}
 		}
@@ -123,7 +123,7 @@ func TestJobsOfTheFirstLayoutAreStillRead(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got, err := DecodeJob(enc)
+		got, err := decodeJob(enc)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -147,15 +147,15 @@ func TestKeysOfASplitAreBoundedAndInOrder(t *testing.T) {
 		"twice": {[]byte("\x02b"), []byte("\x02b")}, "too long": {make([]byte, base.MaxKeySize+1)},
 	} {
 		j := &Job{ID: 1, State: JobRunning, Spec: JobSpec{Kind: JobSplit, Keys: keys}}
-		if err := j.Validate(); err == nil {
+		if err := j.validate(); err == nil {
 			t.Errorf("%s: accepted", name)
 		}
 	}
 	j := &Job{ID: 1, State: JobRunning, Spec: JobSpec{Kind: JobSplit, Keys: many[1:]}}
-	if err := j.Validate(); err != nil {
+	if err := j.validate(); err != nil {
 		t.Error(err)
 	}
-	if n := len(j.Append(nil)); n > base.MaxValueSize {
+	if n := len(j.appendTo(nil)); n > base.MaxValueSize {
 		t.Errorf("record of %d bytes", n)
 	}
 }

@@ -57,13 +57,6 @@ func ScanOwner(ctx context.Context) (owner uint32, low bool) {
 // long. After an error, which is an *Error, the iteration ends. When it ends, by itself or because the caller has
 // enough, whatever was read ahead is called off and joined.
 func (r *Router) Scan(ctx context.Context, lo, hi []byte, o ScanOptions) iter.Seq2[wire.Row, error] {
-	return r.ScanWhile(ctx, lo, hi, o, func([]byte) bool { return true })
-}
-
-// ScanWhile is a Scan that calls skipped after each page without rows, with what is left of the range: its start or, in
-// reverse, its end. A scan walks over deleted rows in such pages. False ends the iteration. Not with Parallel.
-func (r *Router) ScanWhile(ctx context.Context, lo, hi []byte, o ScanOptions,
-	skipped func(left []byte) bool) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		next, stop := r.pages(ctx, lo, hi, o)
 		defer stop()
@@ -78,7 +71,7 @@ func (r *Router) ScanWhile(ctx context.Context, lo, hi []byte, o ScanOptions,
 					return
 				}
 			}
-			if p.last || p.n == 0 && p.at != nil && !skipped(p.at) {
+			if p.last {
 				return
 			}
 		}

@@ -118,10 +118,6 @@ func parseHeader(b []byte) (frameHeader, error) {
 	return h, nil
 }
 
-// Sendable reports whether a raft message of this type may travel between stores (R11). MsgSnap belongs to the
-// snapshotter; proposals and transfer requests are never forwarded.
-func Sendable(t raftpb.MessageType) bool { return raftwire.Sendable(t) }
-
 // recordSize is the length of a message's records, dataSize that of its entries' data, in bytes.
 func recordSize(m *raftwire.RaftMessage) int {
 	return messageSize + stampLen(m) + len(m.Msg.Context) + entrySize*len(m.Msg.Entries)
@@ -221,7 +217,7 @@ func appendBeat(b []byte, m *raftwire.RaftMessage) []byte {
 // checkMessage says why a message can not be encoded, or nil.
 func checkMessage(m *raftwire.RaftMessage) error {
 	switch {
-	case !Sendable(m.Msg.Type):
+	case !raftwire.Sendable(m.Msg.Type):
 		return fmt.Errorf("%s of %s must not be sent between stores", m.Msg.Type, base.ReplicaName(m.Shard, m.From))
 	case len(m.Msg.Context) > 1<<16-1:
 		return fmt.Errorf("%s of %s: context of %d bytes, at most %d", m.Msg.Type, base.ReplicaName(m.Shard, m.From),
@@ -422,7 +418,7 @@ func decodeMessages(h frameHeader, body []byte, from, to base.StoreID, msgs []ra
 		if n > 0 {
 			m.Msg.Entries = slab[first:len(slab):len(slab)]
 		}
-		if !Sendable(m.Msg.Type) {
+		if !raftwire.Sendable(m.Msg.Type) {
 			refused++
 			continue
 		}

@@ -230,13 +230,13 @@ func TestTypesOffTheAllowListAreNeitherSentNorTaken(t *testing.T) {
 		frame, _ := build(msgs, -1) // as a peer without scruples would
 		got, refused, err := DecodeFrame(frame, 3, 4, nil)
 		_, sendErr := AppendFrame(nil, msgs)
-		allowed := Sendable(typ)
+		allowed := raftwire.Sendable(typ)
 		if err != nil || (refused == 0) != allowed || (sendErr == nil) != allowed || allowed != (len(got) == 3) {
 			t.Errorf("%s: %d messages, %d refused, %v, %v", typ, len(got), refused, err, sendErr)
 		}
 	}
 	for _, typ := range []raftpb.MessageType{raftpb.MsgSnap, raftpb.MsgProp, raftpb.MsgTransferLeader} {
-		if Sendable(typ) {
+		if raftwire.Sendable(typ) {
 			t.Errorf("%s may travel", typ)
 		}
 	}

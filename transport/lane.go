@@ -101,7 +101,7 @@ func (l *lane) send(msgs []raftwire.RaftMessage) {
 	before, wake := l.mu.bytes, false
 	for i := range msgs {
 		m := &msgs[i]
-		if !Sendable(m.Msg.Type) || laneOf(m.Msg.Type) != l.kind {
+		if !raftwire.Sendable(m.Msg.Type) || laneOf(m.Msg.Type) != l.kind {
 			continue
 		}
 		wake = l.addLocked(m) || wake

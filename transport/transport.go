@@ -161,7 +161,7 @@ func (t *Transport) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	var want [numLanes]bool
 	for i := range msgs {
 		typ := msgs[i].Msg.Type
-		if to == t.cfg.Store || !Sendable(typ) {
+		if to == t.cfg.Store || !raftwire.Sendable(typ) {
 			reason := dropRefused
 			if to == t.cfg.Store {
 				reason = dropInternal

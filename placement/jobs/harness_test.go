@@ -249,7 +249,7 @@ func newBench(t *testing.T) *bench {
 	for i := range nodes {
 		nodes[i].Address = "x:1"
 	}
-	f, err := placement.NewBootstrap(placement.Cluster{}, nodes, [][]byte{[]byte("g"), []byte("p")})
+	f, err := placement.NewNumberedBootstrap(placement.Cluster{}, nodes, [][]byte{[]byte("g"), []byte("p")})
 	if err != nil {
 		t.Fatal(err)
 	}

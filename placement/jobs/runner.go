@@ -172,8 +172,8 @@ func (r *Runner) live(id placement.JobID) *placement.Job {
 	return t.shown.Load()
 }
 
-// LeadsFor is how long this node has led the meta shard.
-func (r *Runner) LeadsFor() time.Duration {
+// leadsFor is how long this node has led the meta shard.
+func (r *Runner) leadsFor() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.clock.Boot() - r.mu.since
@@ -182,7 +182,7 @@ func (r *Runner) LeadsFor() time.Duration {
 // settling reports whether reports of some nodes may be missing only because this node has led the meta shard for too
 // short a time.
 func (r *Runner) settling(nodes map[base.StoreID]placement.NodeStatus) bool {
-	if r.LeadsFor() >= placement.AliveFor {
+	if r.leadsFor() >= placement.AliveFor {
 		return false
 	}
 	for _, n := range nodes {

@@ -307,7 +307,7 @@ func (g *gatherer) loadAllows(sh *Shard, from, to *projectedStore) bool {
 // describeCopyset says how the replicas of a shard relate to the copysets. It is empty if the shard's rule has no copysets.
 func (v *View) describeCopyset(sh *Shard) string {
 	layout, on := v.layout(sh.rule), sh.stores(nil)
-	if layout == nil || len(on) == 0 || sh.Meta() {
+	if layout == nil || len(on) == 0 || sh.meta() {
 		return ""
 	}
 	if layout.Together(on) {

@@ -56,8 +56,8 @@ func (r *round) balanceLeaders() {
 // mayMoveLeader reports whether balance may move the leadership of a shard away from a store.
 func (r *round) mayMoveLeader(sh *Shard, from *projectedStore) bool {
 	// The meta shard's leader is the driver itself.
-	return sh.Leader == from.ID && !sh.Meta() && !sh.superseded && sh.rule != nil && sh.class&classFrozen == 0 &&
-		sh.need&(NeedUnavailable|NeedLeaveJoint) == 0 && !sh.Joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh)
+	return sh.Leader == from.ID && !sh.meta() && !sh.superseded && sh.rule != nil && sh.class&classFrozen == 0 &&
+		sh.need&(NeedUnavailable|NeedLeaveJoint) == 0 && !sh.joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh)
 }
 
 // mayTakeOver reports whether balance may make a listed peer the leader: the peer can lead now, and would do so no worse.

@@ -112,8 +112,8 @@ func staysWithinTolerance(of []*projectedStore, by func(*projectedStore) int, fr
 // movable reports whether balance may move a replica of a shard.
 func (r *round) movable(sh *Shard) bool {
 	const first = NeedLeaveJoint | NeedRepair | NeedPlace | NeedTrim | NeedUnavailable
-	return sh.need&first == 0 && !sh.superseded && sh.End != "" && !sh.Meta() && sh.class&classFrozen == 0 && sh.rule != nil &&
-		!sh.Joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh) && !r.v.hasDeadReplica(sh)
+	return sh.need&first == 0 && !sh.superseded && sh.End != "" && !sh.meta() && sh.class&classFrozen == 0 && sh.rule != nil &&
+		!sh.joint() && r.mayBalance(sh) && !r.splitsOrMergesSoon(sh) && !r.v.hasDeadReplica(sh)
 }
 
 // splitsOrMergesSoon reports whether a shard is about to be split, or merged with one of its neighbours. Balance
@@ -125,7 +125,7 @@ func (r *round) splitsOrMergesSoon(sh *Shard) bool {
 	if !sh.readyToMerge || r.cfg.Off&PartMerge != 0 {
 		return false
 	}
-	l := r.v.Left(sh)
+	l := r.v.leftOf(sh)
 	return sh.need&NeedMerge != 0 || l != nil && l.need&NeedMerge != 0
 }
 

@@ -44,9 +44,6 @@ var (
 	}
 )
 
-// Names returns the names of the needs.
-func (n Need) Names() []string { return namesOf(n, needNames[:]) }
-
 // namesOf returns the names of the bits that are set, lowest first.
 func namesOf[T Need | Parts](set T, names []string) (out []string) {
 	for i, name := range names {
@@ -202,7 +199,7 @@ func (v *View) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare int8) 
 		tr.note("quorum", "the shard has no quorum, so it cannot be changed until a node returns or an operator recovers the quorum")
 		need |= NeedUnavailable
 	}
-	if sh.Joint() {
+	if sh.joint() {
 		// A new leader gets the same time to leave the joint configuration.
 		since := max(sh.ConfChanged, sh.Led)
 		if at := since + cfg.JointPatience; v.checkTime() >= at {
@@ -323,7 +320,7 @@ func (v *View) whyLost(sh *Shard, p *Peer) string {
 }
 
 func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
-	if sh.Meta() {
+	if sh.meta() {
 		return 0
 	}
 	// The size and load of a shard that has just been split or merged are still those of its old range. They count only
@@ -370,7 +367,7 @@ func (v *View) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) Need {
 	if !ready {
 		return 0
 	}
-	right := v.Right(sh)
+	right := v.rightOf(sh)
 	if why := v.whyNotMerged(cfg, sh, right); why != "" {
 		tr.note("merge", why)
 		if base.CutsKeyspace([]byte(sh.End)) {
@@ -388,7 +385,7 @@ func (v *View) setReadyToMerge(sh *Shard, ready bool) {
 		return
 	}
 	sh.readyToMerge = ready
-	if l := v.Left(sh); l != nil {
+	if l := v.leftOf(sh); l != nil {
 		v.markDirty(l)
 	}
 }
@@ -400,7 +397,7 @@ func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool
 		idleOnly, obstacles = false, obstacles&^NeedHotKey
 	}
 	switch {
-	case sh.Meta():
+	case sh.meta():
 		return false
 	case idleOnly && !sh.smallAndCold():
 		tr.notef("merge", "the shard is too large or too busy to merge, with %s and %d requests per second",

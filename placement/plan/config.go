@@ -164,32 +164,3 @@ func setDefault[T comparable](at *T, def T) {
 		*at = def
 	}
 }
-
-// Validate checks settings whose defaults are filled in. The error names the field.
-func (c *Config) Validate() error {
-	switch {
-	case c.Tolerance < 2:
-		// With a tolerance of 1 a move would only swap the roles of two stores. Moves for bytes and load need some slack
-		// too; see balance_replicas.go.
-		return fmt.Errorf("the tolerance is %d, but must be at least 2", c.Tolerance)
-	case c.MergeBytes > c.SplitBytes/4:
-		return fmt.Errorf("the merge size of %d is above a quarter of the split size of %d, "+
-			"so shards would merge and split repeatedly", c.MergeBytes, c.SplitBytes)
-	case c.MergeRequests > c.SplitRequests/4 || c.MergeByteRate > c.SplitByteRate/4:
-		return fmt.Errorf("the merge load is above a quarter of the split load, so shards would merge and split repeatedly")
-	case c.LowSpacePercent < 0 || c.LowSpacePercent > 90:
-		return fmt.Errorf("the low-space threshold is %d percent, but must be 0 to 90", c.LowSpacePercent)
-	case c.DownAfter < c.AliveFor:
-		return fmt.Errorf("the down-after time %s is shorter than the %s for which a report keeps a node alive",
-			c.DownAfter, c.AliveFor)
-	}
-	for name, n := range map[string]int{
-		"operators": c.Operators, "snapshots per store": c.StoreSnapshots, "transfers per store": c.StoreTransfers,
-		"boundaries": c.Boundaries, "voters": c.Voters,
-	} {
-		if n < 1 {
-			return fmt.Errorf("the number of %s is %d, but must be at least 1", name, n)
-		}
-	}
-	return nil
-}

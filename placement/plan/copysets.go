@@ -139,7 +139,7 @@ func (v *View) CopysetCounts() (copysets, scattered int) {
 
 func (v *View) isScattered(sh *Shard) bool {
 	var buf [16]base.StoreID
-	return !sh.superseded && !sh.Meta() && !v.layout(sh.rule).Together(sh.stores(buf[:0]))
+	return !sh.superseded && !sh.meta() && !v.layout(sh.rule).Together(sh.stores(buf[:0]))
 }
 
 // stores appends the stores of the listed replicas to buf.
@@ -212,7 +212,7 @@ func (v *View) sharingPairs(stores []*Store, n int) [][2]base.StoreID {
 			from, to := i*held/samples, (i+1)*held/samples
 			sh := s.shards[from+int(mix(uint64(i))%uint64(to-from))]
 			for _, p := range sh.Listed() {
-				if p.Store != s.ID && sh.ListedOn(s.ID) != nil && !sh.Meta() {
+				if p.Store != s.ID && sh.ListedOn(s.ID) != nil && !sh.meta() {
 					shared[p.Store] += to - from
 				}
 			}

@@ -46,12 +46,12 @@ func TestOnlyRepairsCountTowardsTheRepairsOfALeader(t *testing.T) {
 	})
 	var running []*Operator
 	for sh := range v.Shards("") {
-		if i := base.StoreID(len(running) % 2); len(sh.Listed()) == 3 && !sh.Meta() {
+		if i := base.StoreID(len(running) % 2); len(sh.Listed()) == 3 && !sh.meta() {
 			running = append(running, &Operator{Kind: OpMove, Shard: sh.ID, From: 2 + i, To: 4 + i})
 		}
 	}
 	repairs := 0
-	for _, op := range Plan(v, Config{}, v.Now(), running...).Ops {
+	for _, op := range Plan(v, Config{}, v.now, running...).Ops {
 		if op.Kind == OpAdd {
 			repairs++
 		}

@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"encoding/binary"
 	"fmt"
 	"slices"
 	"time"
@@ -85,40 +84,6 @@ func (e *Event) Detail() string {
 		return fmt.Sprintf("recovered from the replica on %s; writes that only the lost nodes had are gone", e.Store)
 	}
 	return e.Kind.String()
-}
-
-const (
-	eventVersion = 1
-	eventSize    = 1 + 8 + 8 + 1 + 8 + 8 + 8 + 8 + 1 + 8 + 8 + 8
-)
-
-// Append encodes (big-endian):
-//
-//	u8 version | u64 at, ns | u64 shard | u8 kind | u64 other | u64 store | u64 from | u64 replica | u8 role | u64 term |
-//	u64 conf | u64 version
-func (e *Event) Append(buf []byte) []byte {
-	u64 := binary.BigEndian.AppendUint64
-	buf = u64(u64(append(buf, eventVersion), uint64(e.At)), uint64(e.Shard))
-	buf = u64(u64(u64(append(buf, byte(e.Kind)), uint64(e.Other)), uint64(e.Store)), uint64(e.From))
-	buf = append(u64(buf, uint64(e.Replica)), byte(e.Role))
-	return u64(u64(u64(buf, e.Term), e.Epoch.ConfVer), e.Epoch.Version)
-}
-
-// DecodeEvent is the reverse of Append; errors wrap base.ErrCorrupt.
-func DecodeEvent(b []byte) (Event, error) {
-	if len(b) != eventSize || b[0] != eventVersion {
-		return Event{}, fmt.Errorf("shard event has the invalid size of %d bytes: %w", len(b), base.ErrCorrupt)
-	}
-	u64 := func(at int) uint64 { return binary.BigEndian.Uint64(b[at:]) }
-	e := Event{
-		At: time.Duration(u64(1)), Shard: base.ShardID(u64(9)), Kind: EventKind(b[17]), Other: base.ShardID(u64(18)),
-		Store: base.StoreID(u64(26)), From: base.StoreID(u64(34)), Replica: base.ReplicaID(u64(42)), Role: base.Role(b[50]),
-		Term: u64(51), Epoch: base.Epoch{ConfVer: u64(59), Version: u64(67)},
-	}
-	if e.Kind < EventSeen || e.Kind > EventRecovered || e.Role > base.RoleOutgoing {
-		return Event{}, fmt.Errorf("shard event has the invalid kind %d or role %d: %w", e.Kind, e.Role, base.ErrCorrupt)
-	}
-	return e, nil
 }
 
 func (v *View) emit(e Event) {

@@ -36,8 +36,8 @@ func TestTheSplitSizeFollowsTheLargestStoreWithoutFlapping(t *testing.T) {
 		var cfg Config
 		cfg.SplitBytes, cfg.MergeBytes = g.Sizes()
 		cfg = cfg.WithDefaults()
-		if err := cfg.Validate(); err != nil || cfg.SplitBytes != step.wantMiB<<20 {
-			t.Errorf("step %d: %d MiB (%s), want %d: %v", i, cfg.SplitBytes>>20, g, step.wantMiB, err)
+		if cfg.MergeBytes > cfg.SplitBytes/4 || cfg.SplitBytes != step.wantMiB<<20 {
+			t.Errorf("step %d: %d MiB (%s), want %d; merges below %d bytes", i, cfg.SplitBytes>>20, g, step.wantMiB, cfg.MergeBytes)
 		}
 	}
 }

@@ -140,7 +140,7 @@ func TestSplitsAndMergesDoNotFlap(t *testing.T) {
 		t.Fatalf("%d split, %d merged, the last at %s", len(split), merged, last)
 	}
 	for sh := range v.Shards("") {
-		if r := v.Right(sh); r != nil && sh.Size+r.Size < 20<<20 && sh.class&classSmall != 0 && r.class&classSmall != 0 {
+		if r := v.rightOf(sh); r != nil && sh.Size+r.Size < 20<<20 && sh.class&classSmall != 0 && r.class&classSmall != 0 {
 			t.Fatalf("%s and %s stay small", sh, r)
 		}
 	}
@@ -162,14 +162,14 @@ func TestStoresAreNotDownAfterTheDriverWasSuspended(t *testing.T) {
 	}
 	now := time.Hour // it slept from the second minute on
 	v.Forgive(now-2*time.Minute, now)
-	v.Tick(&cfg, now)
+	v.tick(&cfg, now)
 	for _, s := range v.Stores() {
 		if s.Down() {
 			t.Errorf("%s is down", s.ID)
 		}
 	}
 	now += 4*time.Minute + time.Second
-	v.Tick(&cfg, now)
+	v.tick(&cfg, now)
 	if !v.Store(1).Down() {
 		t.Error("a store that stays silent is not down in time")
 	}

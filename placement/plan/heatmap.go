@@ -87,7 +87,7 @@ func (h *HotHistory) Observe(v *View, now time.Duration) {
 	}
 	c := &hotColumn{begin: max(0, now-span), end: now, bounds: make([]string, 0, v.Len()+1), loads: make([]hotLoad, 0, v.Len())}
 	for sh := range v.Shards("") {
-		if sh.Meta() {
+		if sh.meta() {
 			continue
 		}
 		if n := len(c.bounds); n == 0 {
@@ -146,8 +146,8 @@ func (h *HotHistory) share() int {
 	return limit / n
 }
 
-// Bytes returns how much memory the history uses.
-func (h *HotHistory) Bytes() int {
+// bytes returns how much memory the history uses.
+func (h *HotHistory) bytes() int {
 	n := 0
 	for i := range h.layers {
 		for _, c := range h.layers[i].columns {

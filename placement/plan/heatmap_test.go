@@ -66,14 +66,14 @@ func TestHotHistoryGrowsCoarserAndStaysWithinItsBytes(t *testing.T) {
 	for ; now < 30*time.Hour; now += 15 * time.Second {
 		h.Observe(v, now)
 		if now == 15*time.Hour {
-			if h.Bytes() > h.MaxBytes {
-				t.Fatalf("%d bytes", h.Bytes())
+			if h.bytes() > h.MaxBytes {
+				t.Fatalf("%d bytes", h.bytes())
 			}
 			v = viewWithLoad(600, func(i int) uint32 { return 2 * uint32(i%7) })
 		}
 	}
-	if h.Bytes() > h.MaxBytes || h.Bytes() < h.MaxBytes/20 {
-		t.Fatalf("%d bytes", h.Bytes())
+	if h.bytes() > h.MaxBytes || h.bytes() < h.MaxBytes/20 {
+		t.Fatalf("%d bytes", h.bytes())
 	}
 	m := h.Map(now, 28*time.Hour, 28, 16, "requests")
 	want := 0

@@ -38,7 +38,7 @@ func (v *View) leaderRank(sh *Shard, s *Store) leadrank.Rank {
 
 // LeaderRank ranks a store as the leader of a shard, for a job. The view need not know either of them.
 func (v *View) LeaderRank(d *base.Descriptor, id base.StoreID) leadrank.Rank {
-	if v.rules == nil { // there was no Tick yet
+	if v.rules == nil { // there was no tick yet
 		return leadrank.Rank{}
 	}
 	writable := base.HasQuorum(d, func(o base.StoreID) bool { return v.storeOrBlank(o).Disk != DiskCritical })

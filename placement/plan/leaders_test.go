@@ -117,7 +117,7 @@ func TestLeadersThatCannotMoveCostLittleAndHideNoOthers(t *testing.T) {
 			v.setLeader(sh, 1, sh.Term+1)
 		}
 		cfg := Config{ScanPerRound: scan}.WithDefaults()
-		v.Tick(&cfg, time.Second)
+		v.tick(&cfg, time.Second)
 		p, fit, moved := NewPlanner(0), 4-low, 0
 		for range shards / scan {
 			p.rounds++

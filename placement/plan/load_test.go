@@ -24,12 +24,12 @@ func TestASilentStoreIsNotAliveUntilItReportsAgain(t *testing.T) {
 	v, cfg := viewWithLoad(1, func(int) uint32 { return 50 }), Config{}.WithDefaults()
 	sh := v.Shard(2)
 	v.Silence(1)
-	v.Tick(&cfg, time.Second)
+	v.tick(&cfg, time.Second)
 	if _, known := v.CurrentLoad(sh); known || v.CurrentLeader(sh) != 0 || v.health(sh).live != 2 || v.Store(1).Down() {
 		t.Errorf("load known: %t, leader %s, %+v", known, v.CurrentLeader(sh), v.health(sh))
 	}
 	tell(t, v, 1, 2*time.Second)
-	v.Tick(&cfg, 2*time.Second)
+	v.tick(&cfg, 2*time.Second)
 	if load, _ := v.CurrentLoad(sh); load.Reads != 50 || v.CurrentLeader(sh) != 1 || v.health(sh).live != 3 {
 		t.Errorf("after a report: load %v, leader %s, %+v", load, v.CurrentLeader(sh), v.health(sh))
 	}
@@ -43,7 +43,7 @@ func TestShardsDoNotMergeForHavingHadNoKnownLoad(t *testing.T) {
 		"a leader that is down": func(v *View) { v.Silence(1) },
 	} {
 		v, cfg := viewWithLoad(2, func(int) uint32 { return 0 }), Config{}.WithDefaults()
-		v.Tick(&cfg, 0)
+		v.tick(&cfg, 0)
 		lose(v)
 		merges := func(now time.Duration) bool {
 			for store := range base.StoreID(3) {
@@ -67,7 +67,7 @@ func TestANewLeaderDoesNotLookIdleBeforeItHasCountedReads(t *testing.T) {
 	steady, ended := v.Shard(2), v.Shard(3)
 	expect := func(now time.Duration, wantSteady, wantEnded uint32) {
 		t.Helper()
-		v.Tick(&cfg, now)
+		v.tick(&cfg, now)
 		if steady.Load.Reads != wantSteady || ended.Load.Reads != wantEnded || v.Store(2).Load.Reads != int64(wantSteady+wantEnded) {
 			t.Errorf("at %s: %d and %d reads, want %d and %d", now, steady.Load.Reads, ended.Load.Reads, wantSteady, wantEnded)
 		}

@@ -118,8 +118,8 @@ type Step struct {
 	Other   base.ShardID
 }
 
-// Steps returns the steps of the operator in their order.
-func (o *Operator) Steps() []Step {
+// steps returns the steps of the operator in their order.
+func (o *Operator) steps() []Step {
 	switch o.Kind {
 	case OpMove:
 		add := Step{Kind: StepAddLearner, Store: o.To}
@@ -147,8 +147,8 @@ func (o *Operator) Steps() []Step {
 	return nil
 }
 
-// Done reports whether the view shows the step as done on a shard.
-func (s Step) Done(v *View, id base.ShardID) bool {
+// done reports whether the view shows the step as done on a shard.
+func (s Step) done(v *View, id base.ShardID) bool {
 	sh := v.Shard(id)
 	if sh == nil {
 		return false
@@ -160,7 +160,7 @@ func (s Step) Done(v *View, id base.ShardID) bool {
 		p := sh.ListedOn(s.Store)
 		return p != nil && (p.Role == base.RoleVoter || p.Role == base.RoleIncoming)
 	case StepLeaveJoint:
-		return !sh.Joint()
+		return !sh.joint()
 	case StepRemove:
 		p := sh.ListedOn(s.From)
 		return p == nil || p.Replica != s.Replica
@@ -177,7 +177,7 @@ func (s Step) Done(v *View, id base.ShardID) bool {
 
 // Done reports whether the view shows the operator as done.
 func (o *Operator) Done(v *View) bool {
-	return !slices.ContainsFunc(o.Steps(), func(s Step) bool { return !s.Done(v, o.Shard) })
+	return !slices.ContainsFunc(o.steps(), func(s Step) bool { return !s.done(v, o.Shard) })
 }
 
 // Effect is what an operator will still change on one store, in addition to what the view already shows.
@@ -193,9 +193,9 @@ type Effect struct {
 	In, Out, Transfers int
 }
 
-// Effects returns what a running operator will still change. A store that is about to get three replicas therefore
+// effects returns what a running operator will still change. A store that is about to get three replicas therefore
 // counts as having them.
-func (o *Operator) Effects(v *View) []Effect {
+func (o *Operator) effects(v *View) []Effect {
 	sh := v.Shard(o.Shard)
 	if sh == nil {
 		return nil

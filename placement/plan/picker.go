@@ -20,11 +20,11 @@ type Picker struct {
 	running []*Operator
 }
 
-// NewPicker returns a picker that counts the effects of the running operators as done. It calls v.Tick.
+// NewPicker returns a picker that counts the effects of the running operators as done. It advances the time of v.
 func NewPicker(v *View, cfg Config, now time.Duration, running []*Operator) *Picker {
 	cfg = cfg.WithDefaults()
 	cfg.StoreSnapshots = math.MaxInt // the job limits its own moves
-	v.Tick(&cfg, now)
+	v.tick(&cfg, now)
 	v.refreshCopysets(v.allReported())
 	return &Picker{r: newRound(NewPlanner(now), v, &cfg, running), running: running}
 }

@@ -47,7 +47,7 @@ func TestAPickerCountsTheSpaceThatEarlierReplicasTake(t *testing.T) {
 func TestAPickerKeepsTheSpreadAndObjectsToWorseChoices(t *testing.T) {
 	v := evenView(6, 1) // n1 and n4 share a zone, and so on
 	d := v.Store(1).shards[0].Desc()
-	picker := NewPicker(v, Config{}, v.Now(), nil)
+	picker := NewPicker(v, Config{}, v.now, nil)
 	restarting := func(id base.StoreID) string { return map[base.StoreID]string{4: "is not sending reports"}[id] }
 	if to, why := picker.Pick(d, 1, restarting); to != 0 || !strings.Contains(why, "n5 would make the placement worse") {
 		t.Errorf("while n4 restarts, the replica on n1 goes to %s: %q", to, why)

@@ -82,20 +82,12 @@ type Round struct {
 	NoRoom int
 }
 
-// Plan returns what should be done next, without any memory of earlier rounds: it checks every shard. The driver keeps
-// a Planner instead, which checks only what has changed and comes to the same result.
-func Plan(v *View, cfg Config, now time.Duration, running ...*Operator) *Round {
-	p := NewPlanner(now)
-	p.waitsForReports = false
-	return p.Round(v, cfg, now, running)
-}
-
 // Round returns what should be done next. running holds all operators that run, also those that people started; their
-// effects count as done. Round changes only what Tick and the checks of shards store in the view.
+// effects count as done. Round changes only what tick and the checks of shards store in the view.
 func (p *Planner) Round(v *View, cfg Config, now time.Duration, running []*Operator) *Round {
 	cfg = cfg.WithDefaults()
 	p.rounds++
-	v.Tick(&cfg, now)
+	v.tick(&cfg, now)
 	out := &Round{}
 	if p.waitsForReports {
 		out.Waiting = p.missingReports(v, &cfg)

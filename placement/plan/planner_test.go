@@ -191,12 +191,12 @@ func TestPlansDoNotDependOnThePlannersMemory(t *testing.T) {
 		w.round()
 		fresh := v.Clone()
 		cfg := w.cfg
-		fresh.Tick(&cfg, w.now)
+		fresh.tick(&cfg, w.now)
 		fresh.checkDirtyShards(&cfg)
 		for id, sh := range v.shards {
 			if f := fresh.shards[id]; f.need != sh.need || f.spareVoters != sh.spareVoters || f.readyToMerge != sh.readyToMerge {
-				t.Fatalf("%s needs %v (spare %d, ready %v), checked anew %v (%d, %v)", sh, sh.need.Names(), sh.spareVoters, sh.readyToMerge,
-					f.need.Names(), f.spareVoters, f.readyToMerge)
+				t.Fatalf("%s needs %v (spare %d, ready %v), checked anew %v (%d, %v)", sh, sh.need, sh.spareVoters, sh.readyToMerge,
+					f.need, f.spareVoters, f.readyToMerge)
 			}
 		}
 		if err := v.Check(); err != nil {
@@ -344,4 +344,12 @@ func liveHeap() uint64 {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return m.HeapAlloc
+}
+
+// Plan returns what should be done next, without any memory of earlier rounds: it checks every shard. The driver keeps
+// a Planner instead, which checks only what has changed and comes to the same result.
+func Plan(v *View, cfg Config, now time.Duration, running ...*Operator) *Round {
+	p := NewPlanner(now)
+	p.waitsForReports = false
+	return p.Round(v, cfg, now, running)
 }

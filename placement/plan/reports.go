@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -370,7 +369,7 @@ func (v *View) setDesc(sh *Shard, d *base.Descriptor) {
 	}
 	v.resolveOverlaps(sh)
 	v.classify(sh)
-	for _, n := range [...]*Shard{v.Left(sh), v.Right(sh)} {
+	for _, n := range [...]*Shard{v.leftOf(sh), v.rightOf(sh)} {
 		if n != nil && old.End != sh.End {
 			v.markDirty(n) // it has another neighbour now
 		}
@@ -418,10 +417,10 @@ func (v *View) setPeers(sh *Shard, d *base.Descriptor) {
 
 // shareKeys lets neighbours share the memory of the key between them.
 func (v *View) shareKeys(sh *Shard) {
-	if l := v.Left(sh); l != nil {
+	if l := v.leftOf(sh); l != nil {
 		sh.Start = l.End
 	}
-	if r := v.Right(sh); r != nil {
+	if r := v.rightOf(sh); r != nil {
 		sh.End = r.Start
 	}
 }
@@ -505,18 +504,6 @@ func (v *View) dropIfGone(sh *Shard) {
 	}
 	delete(v.shards, sh.ID)
 	v.revision++
-}
-
-// Lost returns the shards of which no store has reported a replica, in ascending order.
-func (v *View) Lost() []base.ShardID {
-	var out []base.ShardID
-	for _, sh := range v.shards {
-		if !slices.ContainsFunc(sh.Peers, func(p Peer) bool { return p.Reported() }) {
-			out = append(out, sh.ID)
-		}
-	}
-	slices.SortFunc(out, func(a, b base.ShardID) int { return cmp.Compare(a, b) })
-	return out
 }
 
 // digestSeed is the digest of a store without replicas. 0 means that there is no digest.

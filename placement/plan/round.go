@@ -82,7 +82,7 @@ func (r *round) addInFlight(op *Operator) {
 		r.v.stores[sh.Leader] != nil {
 		r.projected(r.v.stores[sh.Leader]).repairs++
 	}
-	for _, e := range op.Effects(r.v) {
+	for _, e := range op.effects(r.v) {
 		s := r.v.stores[e.Store]
 		if s == nil {
 			continue
@@ -281,7 +281,7 @@ func (r *round) mayServeNeed(sh *Shard, need Need) bool {
 	case w == nil || r.v.now >= w.until:
 		return true
 	case need == NeedSplit:
-		return !sh.Joint() && r.v.now >= w.splitUntil
+		return !sh.joint() && r.v.now >= w.splitUntil
 	}
 	return w.unserved != 0 && w.unserved&need == 0
 }

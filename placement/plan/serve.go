@@ -445,7 +445,7 @@ func (r *round) betterToRemove(sh *Shard, a *projectedStore, fa Fit, b *projecte
 // merge merges a shard with its right neighbour. If the two are on different stores, it first moves the replicas of
 // one to the stores of the other: those of the shard that is placed worse, or else of the smaller one.
 func (r *round) merge(l *Shard, tr *trace) {
-	right := r.v.Right(l)
+	right := r.v.rightOf(l)
 	if right == nil || !r.mayServeNeed(right, NeedMerge) || r.boundaries >= r.cfg.Boundaries || l.Leader == 0 || right.Leader == 0 ||
 		right.need&(NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedLeaveJoint) != 0 {
 		return

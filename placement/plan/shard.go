@@ -61,7 +61,7 @@ type Shard struct {
 	Led time.Duration
 
 	rare  *rare
-	rule  Rule // of the range, as of the last Tick
+	rule  Rule // of the range, as of the last tick
 	class class
 	dirty bool
 	// sizeIsCurrent says that the leader has reported the size since the range last changed.
@@ -131,17 +131,17 @@ func (s *Shard) ListedOn(id base.StoreID) *Peer {
 	return nil
 }
 
-// Joint reports whether the shard is between two configurations.
-func (s *Shard) Joint() bool {
+// joint reports whether the shard is between two configurations.
+func (s *Shard) joint() bool {
 	return slices.ContainsFunc(s.Peers, func(p Peer) bool { return p.Role == base.RoleIncoming || p.Role == base.RoleOutgoing })
 }
 
-// Meta reports whether the shard holds the system's own data. It is never split or merged.
-func (s *Shard) Meta() bool {
+// meta reports whether the shard holds the system's own data. It is never split or merged.
+func (s *Shard) meta() bool {
 	return s.ID == base.MetaShard || len(s.Start) > 0 && s.Start[0] == base.SpaceSystem
 }
 
-// Rule returns the rule of the shard's range, nil before the first Tick.
+// Rule returns the rule of the shard's range, nil before the first tick.
 func (s *Shard) Rule() Rule { return s.rule }
 
 // Desc returns a new copy of the newest descriptor.
@@ -163,8 +163,8 @@ func (s *Shard) HotKey() string {
 	return s.rare.hotKey
 }
 
-// SplitKey returns a key that would divide the load, empty if the leader knows none.
-func (s *Shard) SplitKey() string {
+// splitKey returns a key that would divide the load, empty if the leader knows none.
+func (s *Shard) splitKey() string {
 	if s.rare == nil {
 		return ""
 	}

@@ -171,7 +171,7 @@ func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 			nodes[id].Note = "lost"
 		}
 	}
-	w.v.Tick(&w.cfg, w.now)
+	w.v.tick(&w.cfg, w.now)
 	w.electLeaders()
 	return nodes
 }
@@ -342,7 +342,7 @@ func (w *simulation) apply(op *Operator) (failed string) {
 			return op.To.String() + " cannot lead"
 		}
 		v.setLeader(sh, op.To, sh.Term+1)
-		if sh.Joint() { // each new leader leaves the joint configuration
+		if sh.joint() { // each new leader leaves the joint configuration
 			base.LeaveJoint(d)
 			d.Epoch.ConfVer++
 			v.setDesc(sh, d)
@@ -447,7 +447,7 @@ func (w *simulation) split(sh *Shard, op *Operator) string {
 // merge extends a shard over its right neighbour.
 func (w *simulation) merge(l *Shard, op *Operator) string {
 	r := w.v.shards[op.Other]
-	if r == nil || w.v.Right(l) != r || !sameStores(l, r) {
+	if r == nil || w.v.rightOf(l) != r || !sameStores(l, r) {
 		return "the shards are not neighbours on the same nodes"
 	}
 	d, size, load := l.Desc(), l.Size+r.Size, l.Load

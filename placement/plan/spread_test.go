@@ -21,11 +21,11 @@ func TestTheWaitForTheBestTargetEnds(t *testing.T) {
 			}
 		}, time.Minute},
 		"it is drained of leaders": {Decommissioning, func(v *View) {
-			v.SetMember(Member{ID: 4, Labels: v.Store(4).Labels, Drain: DrainLeaders}, v.Now())
+			v.SetMember(Member{ID: 4, Labels: v.Store(4).Labels, Drain: DrainLeaders}, v.now)
 		}, 5 * time.Minute},
 	} {
 		v := evenView(6, 20)
-		began := v.Now()
+		began := v.now
 		v.SetMember(Member{ID: 1, Labels: v.Store(1).Labels, Commission: c.n1}, began)
 		c.spoil(v)
 		p, cfg := NewPlanner(began), Config{Off: PartAll &^ PartRepair}
@@ -46,7 +46,7 @@ func TestTheWaitForTheBestTargetEnds(t *testing.T) {
 				}
 			}
 		}
-		if took := v.Now() - began; took < c.waits || took > c.waits+time.Minute {
+		if took := v.now - began; took < c.waits || took > c.waits+time.Minute {
 			t.Errorf("%s: a replica goes to another zone after %s, want %s", name, took, c.waits)
 		}
 	}

@@ -139,9 +139,9 @@ type Store struct {
 	// index into it.
 	shards []*Shard
 	silent bool // see View.Silence
-	// down, alive and slow are the results of the last Tick.
+	// down, alive and slow are the results of the last tick.
 	down, alive, slow bool
-	checkedFlaws      leadrank.Flaws // its flaws at the last Tick
+	checkedFlaws      leadrank.Flaws // its flaws at the last tick
 	index             int32          // its place in View.order
 }
 
@@ -151,6 +151,3 @@ func (s *Store) Shards(f func(*Shard) bool) { slices.Values(s.shards)(f) }
 
 // Silent reports whether the store is known to have stopped since its last report.
 func (s *Store) Silent() bool { return s.silent }
-
-// Held returns the number of shards that Shards visits.
-func (s *Store) Held() int { return len(s.shards) }

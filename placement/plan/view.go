@@ -18,7 +18,7 @@ import (
 // ErrStale means that a later report of the same store has already arrived.
 var ErrStale = errors.New("stale report")
 
-// View is the cluster as its stores report it. Only SetMember, Forget, Report, Silence and Tick change it.
+// View is the cluster as its stores report it. Only SetMember, Forget, Report, Silence and the passing of time (tick) change it.
 //
 // INVARIANT(index): the totals of each Store equal those of a walk over all shards, byKey holds every shard with a
 // range, and Peer.pos is the index of the shard in Store.shards. Check tests this.
@@ -98,9 +98,6 @@ func (v *View) Shard(id base.ShardID) *Shard { return v.shards[id] }
 // Len is the number of shards.
 func (v *View) Len() int { return len(v.shards) }
 
-// Now is the time of the last report or tick.
-func (v *View) Now() time.Duration { return v.now }
-
 // Shards returns the shards whose start is at or above a routing key, in key order. It leaves out shards that have
 // been merged away. The view must not change during the iteration.
 func (v *View) Shards(from string) iter.Seq[*Shard] {
@@ -124,8 +121,8 @@ func (v *View) Find(key string) *Shard {
 	return found
 }
 
-// Right returns the shard that begins where this one ends, or nil.
-func (v *View) Right(s *Shard) *Shard {
+// rightOf returns the shard that begins where this one ends, or nil.
+func (v *View) rightOf(s *Shard) *Shard {
 	var right *Shard
 	v.byKey.AscendGreaterOrEqual(&Shard{Start: s.End}, func(o *Shard) bool {
 		if o.Start != s.End {
@@ -139,8 +136,8 @@ func (v *View) Right(s *Shard) *Shard {
 	return right
 }
 
-// Left returns the shard that ends where this one begins, or nil.
-func (v *View) Left(s *Shard) *Shard {
+// leftOf returns the shard that ends where this one begins, or nil.
+func (v *View) leftOf(s *Shard) *Shard {
 	var left *Shard
 	n := 0
 	v.byKey.DescendLessOrEqual(&Shard{Start: s.Start}, func(o *Shard) bool {
@@ -254,8 +251,8 @@ func (v *View) checkTime() time.Duration { return v.now / recheckUnit * recheckU
 
 func (v *View) advance(now time.Duration) { v.now = max(v.now, now) }
 
-// Tick sets the time of the view. Stores that have been silent for too long now count as down.
-func (v *View) Tick(cfg *Config, now time.Duration) {
+// tick sets the time of the view. Stores that have been silent for too long now count as down.
+func (v *View) tick(cfg *Config, now time.Duration) {
 	v.advance(now)
 	v.setLimits(cfg)
 	for _, s := range v.order {
@@ -291,7 +288,7 @@ func (v *View) Tick(cfg *Config, now time.Duration) {
 }
 
 // Forgive subtracts a time in which the driver received no reports from the silence of all stores, for example because
-// its process was suspended. Without this all stores would count as down. Call it before Tick.
+// its process was suspended. Without this all stores would count as down. Call it before tick.
 func (v *View) Forgive(deaf, now time.Duration) {
 	for _, s := range v.order {
 		s.Seen = min(s.Seen+deaf, max(now, s.Seen))
@@ -335,7 +332,7 @@ func (v *View) hasDeadReplica(sh *Shard) bool {
 	return slices.ContainsFunc(sh.Listed(), func(p Peer) bool { return !v.responds(sh, &p) })
 }
 
-// Down reports whether the replicas of a store are to be replaced, as of the last Tick.
+// Down reports whether the replicas of a store are to be replaced, as of the last tick.
 func (s *Store) Down() bool { return s.down }
 
 func (v *View) setLimits(cfg *Config) {
@@ -404,7 +401,7 @@ func (v *View) classify(sh *Shard) {
 	if sh.HotKey() != "" {
 		c |= classHotKey
 	}
-	if sh.SplitKey() != "" {
+	if sh.splitKey() != "" {
 		c |= classHasSpot
 	}
 	if _, id := sh.MergingInto(); id != 0 {
@@ -418,7 +415,7 @@ func (v *View) classify(sh *Shard) {
 	}
 	sh.class = c
 	v.markDirty(sh)
-	if l := v.Left(sh); l != nil {
+	if l := v.leftOf(sh); l != nil {
 		v.markDirty(l) // its readiness to merge depends on this shard
 	}
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/basetest"
-	"github.com/shardd/shardd/internal/test/golden"
 	"github.com/shardd/shardd/internal/test/seeds"
 )
 
@@ -143,7 +142,7 @@ func TestSplitsAndMergesBecomeEvents(t *testing.T) {
 	full(2, holds(left, 2, false), holds(mid, 2, true), holds(right, 2, false))
 	expect("s2 split: s3 was split off", "s3 split-from: split off from s2", "s3 leader: n2 leads in term 5",
 		"s2 split: s4 was split off", "s4 split-from: split off from s2")
-	if got := v.Right(v.Right(v.Shard(2))); got.ID != 4 || v.Left(got).ID != 3 {
+	if got := v.rightOf(v.rightOf(v.Shard(2))); got.ID != 4 || v.leftOf(got).ID != 3 {
 		t.Fatal("the neighbours are wrong")
 	}
 	wide := desc(3, "f", "z", 1, 3, 1, 2)
@@ -161,23 +160,6 @@ func TestSplitsAndMergesBecomeEvents(t *testing.T) {
 	expect()
 	if v.Len() != 2 {
 		t.Fatalf("%d shards", v.Len())
-	}
-}
-
-func TestEventBytesAreGolden(t *testing.T) {
-	var f golden.File
-	e := Event{
-		At: 3 * time.Second, Shard: 7, Kind: EventLeader, Other: 8, Store: 1, From: 2, Replica: 3, Role: base.RoleVoter, Term: 9,
-		Epoch: base.Epoch{ConfVer: 4, Version: 5},
-	}
-	f.Add("leader", e.Append(nil))
-	f.Check(t, "event.golden")
-	got, err := DecodeEvent(e.Append(nil))
-	if err != nil || got != e {
-		t.Fatalf("%+v, %v", got, err)
-	}
-	if _, err := DecodeEvent(e.Append(nil)[1:]); !errors.Is(err, base.ErrCorrupt) {
-		t.Fatal(err)
 	}
 }
 
@@ -256,7 +238,7 @@ func TestIndexesFollowRandomReports(t *testing.T) {
 				}
 				r.Digest = dig.Sum()
 				mustReport(t, v, r)
-				v.Tick(&cfg, v.Now()+time.Second)
+				v.tick(&cfg, v.now+time.Second)
 				if rapid.Bool().Draw(t, "clone") {
 					v = v.Clone()
 				}

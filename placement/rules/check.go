@@ -145,7 +145,7 @@ func (c *checker) run() {
 		widest = widest && len(values) < 2
 	}
 	for _, sel := range append(slices.Clone(e.Leaders.Prefer), e.Leaders.Avoid...) {
-		if len(c.stores) > 0 && !slices.ContainsFunc(allowed, func(s Store) bool { return sel.Matches(s.Labels) }) {
+		if len(c.stores) > 0 && !slices.ContainsFunc(allowed, func(s Store) bool { return sel.matches(s.Labels) }) {
 			c.report(false, "no allowed node matches %s, which is listed under leaders", sel)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 // Otherwise it returns the number of shards that overlap [start, end), two routing keys, and each changed rule shows
 // how many shards it affects.
 func Diff(from, to *Set, shards func(start, end []byte) int) []string {
-	if from.Equal(to) {
+	if from.equal(to) {
 		return nil
 	}
 	var out []string
@@ -58,8 +58,8 @@ func Diff(from, to *Set, shards func(start, end []byte) int) []string {
 				r.Name, count(from, i), to.name(to.For(r.Prefix))))
 		}
 	}
-	for _, b := range to.Boundaries() {
-		if !slices.ContainsFunc(from.Boundaries(), func(old []byte) bool { return bytes.Equal(old, b) }) {
+	for _, b := range to.boundaries() {
+		if !slices.ContainsFunc(from.boundaries(), func(old []byte) bool { return bytes.Equal(old, b) }) {
 			out = append(out, "  splits at "+keyText(b[1:]))
 		}
 	}

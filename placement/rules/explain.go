@@ -66,7 +66,7 @@ func (f *Fitter) Explain(placed []Placed, others []Candidate, unfit func(base.St
 			}
 		}
 	}
-	fit := f.Fit(placed)
+	fit := f.fit(placed)
 	for i, p := range placed {
 		w := ReplicaWhy{Store: p.ID, Learner: p.Learner, Fits: slotOf[i] >= 0}
 		if w.Fits {
@@ -177,8 +177,8 @@ func (f *Fitter) judgeCandidate(placed []Placed, fit Fit, c Candidate, unfit fun
 	for i := range placed {
 		got := f.fitWithSwap(placed, i, c)
 		// A replica that must leave its store may move to any store that is no worse.
-		leaves := unfit(placed[i].ID) != "" && (out < 0 || unfit(placed[out].ID) == "") && got.Compare(fit) >= 0
-		if leaves || got.Compare(best) > 0 && (out < 0 || unfit(placed[out].ID) == "" || unfit(placed[i].ID) != "") {
+		leaves := unfit(placed[i].ID) != "" && (out < 0 || unfit(placed[out].ID) == "") && got.compare(fit) >= 0
+		if leaves || got.compare(best) > 0 && (out < 0 || unfit(placed[out].ID) == "" || unfit(placed[i].ID) != "") {
 			best, out = got, i
 		}
 	}
@@ -212,7 +212,7 @@ func (f *Fitter) fillsGap(placed []Placed, fit Fit, c Candidate) bool {
 	for r, lack := range [2]int{fit.Voters, fit.Learners} {
 		if lack > 0 {
 			with := append(slices.Clone(placed), Placed{c.Store, r == 1})
-			if f.Fit(with).Misplaced <= fit.Misplaced {
+			if f.fit(with).Misplaced <= fit.Misplaced {
 				return true
 			}
 		}
@@ -224,13 +224,13 @@ func (f *Fitter) fillsGap(placed []Placed, fit Fit, c Candidate) bool {
 func (f *Fitter) fitWithSwap(placed []Placed, i int, c Candidate) Fit {
 	with := slices.Clone(placed)
 	with[i].Store = c.Store
-	return f.Fit(with)
+	return f.fit(with)
 }
 
 // anySwapAsGood reports whether the placement would be at least as good with one of the replicas on the candidate.
 func (f *Fitter) anySwapAsGood(placed []Placed, fit Fit, c Candidate) bool {
 	for i := range placed {
-		if f.fitWithSwap(placed, i, c).Compare(fit) >= 0 {
+		if f.fitWithSwap(placed, i, c).compare(fit) >= 0 {
 			return true
 		}
 	}

@@ -38,9 +38,9 @@ type Fit struct {
 	VoterIsolation float64
 }
 
-// Compare returns a positive number if f is the better placement, and a negative one if o is. The demands of the rule
+// compare returns a positive number if f is the better placement, and a negative one if o is. The demands of the rule
 // count first, then the spread, then the preferences.
-func (f Fit) Compare(o Fit) int {
+func (f Fit) compare(o Fit) int {
 	return cmp.Or(
 		abs(o.Voters)-abs(f.Voters), o.Misplaced-f.Misplaced, abs(o.Learners)-abs(f.Learners),
 		plan.Fit(f).Compare(plan.Fit(o)),
@@ -75,8 +75,8 @@ type judgedStore struct {
 	at        [MaxLevels]uint32 // the label of each level of spread, as a number
 }
 
-// Fitters returns one fitter for the defaults, followed by one for each rule.
-func (s *Set) Fitters() []*Fitter {
+// fitters returns one fitter for the defaults, followed by one for each rule.
+func (s *Set) fitters() []*Fitter {
 	out := make([]*Fitter, 0, len(s.Rules)+1)
 	for i := -1; i < len(s.Rules); i++ {
 		out = append(out, NewFitter(s.Rule(i)))
@@ -124,7 +124,7 @@ func (f *Fitter) judgedStore(s Store) *judgedStore {
 	}
 	half := 0.5
 	for _, sel := range f.Constraints.Preferred {
-		if sel.Matches(s.Labels) {
+		if sel.matches(s.Labels) {
 			p.preferred += half
 		}
 		half /= 2
@@ -146,18 +146,18 @@ func (f *Fitter) intern(v string) uint32 {
 }
 
 func matchesAll(sels []Selector, labels map[string]string) bool {
-	return !slices.ContainsFunc(sels, func(s Selector) bool { return !s.Matches(labels) })
+	return !slices.ContainsFunc(sels, func(s Selector) bool { return !s.matches(labels) })
 }
 
 // refuses returns the constraint that keeps replicas off the store, or an empty string.
 func (e *Effective) refuses(s Store) string {
 	for _, sel := range e.Constraints.Required {
-		if !sel.Matches(s.Labels) {
+		if !sel.matches(s.Labels) {
 			return "the node does not match " + sel.String()
 		}
 	}
 	for _, sel := range e.Constraints.Prohibited {
-		if sel.Matches(s.Labels) {
+		if sel.matches(s.Labels) {
 			return sel.String() + " is prohibited"
 		}
 	}
@@ -172,25 +172,25 @@ func (f *Fitter) Allows(s Store) (bool, string) {
 	return false, f.refuses(s)
 }
 
-// Leads ranks a store for leadership. A smaller number is better. Stores to avoid come last, but can lead.
-func (f *Fitter) Leads(s Store) int { return f.judgedStore(s).leads }
+// leadRank ranks a store for leadership. A smaller number is better. Stores to avoid come last, but can lead.
+func (f *Fitter) leadRank(s Store) int { return f.judgedStore(s).leads }
 
 func (e *Effective) leads(s Store) int {
 	for _, sel := range e.Leaders.Avoid {
-		if sel.Matches(s.Labels) {
+		if sel.matches(s.Labels) {
 			return len(e.Leaders.Prefer) + 1
 		}
 	}
 	for i, sel := range e.Leaders.Prefer {
-		if sel.Matches(s.Labels) {
+		if sel.matches(s.Labels) {
 			return i
 		}
 	}
 	return len(e.Leaders.Prefer)
 }
 
-// Fit compares a placement with the rule. It does not keep placed.
-func (f *Fitter) Fit(placed []Placed) Fit {
+// fit compares a placement with the rule. It does not keep placed.
+func (f *Fitter) fit(placed []Placed) Fit {
 	var buf [MaxReplicas + MaxLearners]*judgedStore
 	places := buf[:0]
 	for _, p := range placed {
@@ -238,17 +238,6 @@ func (f *Fitter) isolation(places []*judgedStore) float64 {
 		}
 	}
 	return sum / float64(n*(n-1)/2)
-}
-
-// Isolation returns how well stores are spread over levels of labels, the widest first. A pair counts 1 if it differs
-// in the first level, 1/4 if it differs only from the second level on, and so on; it counts 0 if it does not differ.
-// The result is the mean over all pairs, and 1 for a single store. Two stores without a label are equal in that level.
-func Isolation(stores []Store, levels []string) float64 {
-	placed := make([]plan.Placed, len(stores))
-	for i, s := range stores {
-		placed[i].Store = &plan.Store{Member: plan.Member{Labels: s.Labels}}
-	}
-	return plan.Isolation(placed, levels)
 }
 
 // match assigns as many replicas of a role as possible to slots, and returns their number. If slotOf is not nil, it
@@ -334,10 +323,10 @@ var (
 // NewPlanner returns the set in the form that the planner uses.
 func NewPlanner(s *Set) *Planner {
 	p := &Planner{set: s}
-	for _, f := range s.Fitters() {
+	for _, f := range s.fitters() {
 		p.rules = append(p.rules, &Planned{Fitter: f})
 	}
-	for _, b := range s.Boundaries() {
+	for _, b := range s.boundaries() {
 		p.bounds = append(p.bounds, string(b))
 	}
 	return p
@@ -370,7 +359,7 @@ func (r *Planned) Fit(placed []plan.Placed) plan.Fit {
 	for _, p := range placed {
 		r.scratch = append(r.scratch, Placed{storeOf(p.Store), p.Learner})
 	}
-	return plan.Fit(r.Fitter.Fit(r.scratch))
+	return plan.Fit(r.Fitter.fit(r.scratch))
 }
 
 // Levels returns the labels by which the rule spreads, for plan.Domains.
@@ -380,7 +369,7 @@ func (r *Planned) Levels() []string { return r.Spread }
 func (r *Planned) Allows(s *plan.Store) (bool, string) { return r.Fitter.Allows(storeOf(s)) }
 
 // Leads implements plan.Rule.
-func (r *Planned) Leads(s *plan.Store) int { return r.Fitter.Leads(storeOf(s)) }
+func (r *Planned) Leads(s *plan.Store) int { return r.Fitter.leadRank(storeOf(s)) }
 
 // SplitBytes implements plan.Rule.
 func (r *Planned) SplitBytes() uint64 { return uint64(r.SplitSize) }

@@ -44,8 +44,8 @@ type Rule struct {
 	line int // of the file that it was read from; 0: none
 }
 
-// System reports whether the rule is for the meta shard.
-func (r *Rule) System() bool { return r.Prefix[0] == base.SpaceSystem }
+// system reports whether the rule is for the meta shard.
+func (r *Rule) system() bool { return r.Prefix[0] == base.SpaceSystem }
 
 // Settings are the settings of the defaults or of a rule. A nil field is not set: a rule then uses the defaults, and
 // the defaults use the built-in values. Lists and maps are replaced as a whole, not merged.
@@ -175,7 +175,7 @@ func overrideWith[T any](to, from *T) {
 }
 
 // For returns the index of the rule with the longest prefix of a routing key, or -1 if only the defaults apply. The
-// rule of a shard is that of its start key; see Straddles.
+// rule of a shard is that of its start key.
 func (s *Set) For(key []byte) int {
 	// All prefixes of the key sort at or below it, the longest last.
 	i := sort.Search(len(s.Rules), func(i int) bool { return bytes.Compare(s.Rules[i].Prefix, key) > 0 })
@@ -200,12 +200,12 @@ func (s *Set) sortRules() {
 	slices.SortStableFunc(s.Rules, func(a, b Rule) int { return bytes.Compare(a.Prefix, b.Prefix) })
 }
 
-// Boundaries returns the routing keys at which another rule begins, in ascending order. A shard is split at each
+// boundaries returns the routing keys at which another rule begins, in ascending order. A shard is split at each
 // boundary inside it, and never merged over one.
-func (s *Set) Boundaries() [][]byte {
+func (s *Set) boundaries() [][]byte {
 	var out [][]byte
 	for i := range s.Rules {
-		if s.Rules[i].System() {
+		if s.Rules[i].system() {
 			continue
 		}
 		out = append(out, s.Rules[i].Prefix)
@@ -227,34 +227,11 @@ type Range struct {
 func (s *Set) Ranges() []Range {
 	var out []Range
 	start := base.UserStart()
-	for _, b := range append(s.Boundaries(), base.UserEnd()) {
+	for _, b := range append(s.boundaries(), base.UserEnd()) {
 		out = append(out, Range{start, b, s.For(start)})
 		start = b
 	}
 	return append(out, Range{base.SystemStart(), base.SystemEnd(), s.For(base.SystemStart())})
-}
-
-// Straddles returns the keys at which a shard with this range must be split, because a rule begins or ends there.
-func (s *Set) Straddles(start, end []byte) [][]byte {
-	return slices.DeleteFunc(s.Boundaries(), func(b []byte) bool { return bytes.Compare(b, start) <= 0 || bytes.Compare(b, end) >= 0 })
-}
-
-// SplitKey adjusts a key that was chosen to split [start, end), so that it divides no group of keys. It returns the
-// start of the key's group, or the end of the group if the start is not inside the range. It returns false if the
-// whole range is one group. All keys are routing keys.
-func (e *Effective) SplitKey(key, start, end []byte) ([]byte, bool) {
-	within := func(k []byte) bool { return bytes.Compare(k, start) > 0 && bytes.Compare(k, end) < 0 }
-	group := e.group(key)
-	if group == nil {
-		return key, within(key)
-	}
-	if within(group) {
-		return group, true
-	}
-	if next := base.PrefixEnd(group); next != nil && within(next) {
-		return next, true
-	}
-	return nil, false
 }
 
 // group returns the prefix that all keys of this key's group share, or nil if the key is in no group.

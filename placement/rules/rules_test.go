@@ -33,7 +33,7 @@ type scriptState struct {
 }
 
 // TestScripts runs the scripts of testdata/scripts: zones (reads a file and shows it), stores (labels of the nodes),
-// check, boundaries, rule (of a key), diff, splitkey, fit and explain.
+// check, boundaries, rule (of a key), diff, fit and explain.
 func TestScripts(t *testing.T) {
 	datadriven.Walk(t, filepath.Join("testdata", "scripts"), func(t *testing.T, path string) {
 		w := &scriptState{set: Default(), stores: map[base.StoreID]Candidate{}}
@@ -86,27 +86,15 @@ func (w *scriptState) run(t *testing.T, d *datadriven.TestData) string {
 	case "diff":
 		to := mustParse(t, d.Input)
 		lines(Diff(w.set, to, func(start, end []byte) int { return 10 + len(start) }))
-	case "splitkey":
-		for _, line := range strings.Split(d.Input, "\n") {
-			f := strings.Fields(line)
-			start, end, key := base.UserKey([]byte(f[0])), base.UserKey([]byte(f[1])), base.UserKey([]byte(f[2]))
-			e := w.set.Rule(w.set.For(start))
-			got, ok := e.SplitKey(key, start, end)
-			if !ok {
-				fmt.Fprintf(&out, "%s: none\n", line)
-				continue
-			}
-			fmt.Fprintf(&out, "%s: %s\n", line, got[1:])
-		}
 	case "fit":
 		for _, line := range strings.Split(d.Input, "\n") {
 			key, placed := w.placement(t, line)
 			f := NewFitter(w.set.Rule(w.set.For(base.UserKey([]byte(key)))))
-			fit := f.Fit(placed)
+			fit := f.fit(placed)
 			fmt.Fprintf(&out, "%s: %s: lacks %d voters, %d learners; %d misplaced; isolation %.4f, preferred %.3f; leaders",
 				line, f.Name, fit.Voters, fit.Learners, fit.Misplaced, fit.Isolation, fit.Preferred)
 			for _, p := range placed {
-				fmt.Fprintf(&out, " %d", f.Leads(p.Store))
+				fmt.Fprintf(&out, " %d", f.leadRank(p.Store))
 			}
 			out.WriteByte('\n')
 		}
@@ -179,7 +167,7 @@ func TestTheCanonicalTextReadsBackAsTheSameSet(t *testing.T) {
 		}
 		s := mustParse(t, string(text))
 		again := mustParse(t, string(s.Marshal()))
-		if !s.Equal(again) {
+		if !s.equal(again) {
 			t.Fatalf("%s:\n%s\nbecame\n%s", f, s.Marshal(), again.Marshal())
 		}
 		if d := Diff(s, again, nil); len(d) > 0 {
@@ -239,7 +227,7 @@ func TestTheRuleOfAKeyIsThatOfItsLongestPrefix(t *testing.T) {
 				}
 			}
 			if got := s.For(key); got != want {
-				t.Fatalf("key %q of %v: rule %d, want %d", key, s.Boundaries(), got, want)
+				t.Fatalf("key %q of %v: rule %d, want %d", key, s.boundaries(), got, want)
 			}
 			// One rule applies to all keys between two boundaries.
 			for _, r := range s.Ranges() {
@@ -248,42 +236,6 @@ func TestTheRuleOfAKeyIsThatOfItsLongestPrefix(t *testing.T) {
 				}
 			}
 		}
-	}
-}
-
-// TestASplitNeverDividesAGroupOfKeys compares random keys with the definition: a split never lies between two keys
-// that have the same bytes up to the k-th delimiter.
-func TestASplitNeverDividesAGroupOfKeys(t *testing.T) {
-	rng := rand.New(rand.NewPCG(3, 4))
-	word := func() []byte {
-		out := make([]byte, rng.IntN(8))
-		for i := range out {
-			out[i] = "ab/"[rng.IntN(3)]
-		}
-		return base.UserKey(out)
-	}
-	e := Default().Rule(-1)
-	e.Split = Split{Delimiter: []byte("/"), Count: 2}
-	splits := 0
-	for range 20000 {
-		start, end, key := word(), word(), word()
-		if bytes.Compare(start, end) >= 0 {
-			continue
-		}
-		at, ok := e.SplitKey(key, start, end)
-		if !ok {
-			continue
-		}
-		splits++
-		if bytes.Compare(at, start) <= 0 || bytes.Compare(at, end) >= 0 {
-			t.Fatalf("%q splits [%q, %q) at %q, outside", key, start, end, at)
-		}
-		if g := e.group(at); g != nil && !bytes.Equal(g, at) {
-			t.Fatalf("%q splits the group %q", at, g)
-		}
-	}
-	if splits < 1000 {
-		t.Fatalf("only %d splits", splits)
 	}
 }
 
@@ -352,7 +304,7 @@ func TestFitAllocatesNothingOnceItKnowsTheStores(t *testing.T) {
 	for i := range 3 {
 		placed = append(placed, Placed{Store{base.StoreID(i + 1), map[string]string{"zone": fmt.Sprint(i)}}, false})
 	}
-	if n := testing.AllocsPerRun(100, func() { f.Fit(placed) }); n > 0 {
+	if n := testing.AllocsPerRun(100, func() { f.fit(placed) }); n > 0 {
 		t.Fatalf("%.0f allocations", n)
 	}
 }
@@ -376,7 +328,7 @@ func FuzzParse(f *testing.F) {
 		if err != nil {
 			t.Fatalf("%v in canonical text\n%s", err, s.Marshal())
 		}
-		if !s.Equal(again) {
+		if !s.equal(again) {
 			t.Fatalf("%s\nbecame\n%s", s.Marshal(), again.Marshal())
 		}
 		s.Check(nil)
@@ -446,7 +398,7 @@ func TestNoRulesAreTheBuiltInOnes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !s.Equal(Default()) {
+	if !s.equal(Default()) {
 		t.Errorf("%s, want %s", s.Marshal(), Default().Marshal())
 	}
 }

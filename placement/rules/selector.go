@@ -31,8 +31,8 @@ type term struct {
 	values []string // sorted
 }
 
-// Matches reports whether all terms hold.
-func (s Selector) Matches(labels map[string]string) bool {
+// matches reports whether all terms hold.
+func (s Selector) matches(labels map[string]string) bool {
 	for _, t := range s.terms {
 		v, ok := labels[t.key]
 		switch t.op {
@@ -49,20 +49,6 @@ func (s Selector) Matches(labels map[string]string) bool {
 	}
 	return true
 }
-
-// Keys returns the labels that the selector looks at.
-func (s Selector) Keys() []string {
-	var out []string
-	for _, t := range s.terms {
-		if !slices.Contains(out, t.key) {
-			out = append(out, t.key)
-		}
-	}
-	return out
-}
-
-// Equal reports whether both selectors are the same, apart from blanks and the order of values.
-func (s Selector) Equal(o Selector) bool { return s.String() == o.String() }
 
 // String returns the canonical text, which ParseSelector reads back.
 func (s Selector) String() string {

@@ -181,7 +181,7 @@ func (p *parser) rule(n *yaml.Node) Rule {
 		p.fail(n, "rule", "the rule has no name")
 	case r.Prefix == nil:
 		p.fail(n, r.Name, "the rule has neither prefix nor shards: add one of them to select its keys")
-	case r.System() && (r.Split != nil || r.SplitSize != nil || r.Merge != nil):
+	case r.system() && (r.Split != nil || r.SplitSize != nil || r.Merge != nil):
 		p.fail(n, r.Name, "the meta shard is never split or merged: remove split, split-size and merge from this rule")
 	}
 	return r
@@ -383,13 +383,13 @@ func (s *Set) Marshal() []byte {
 	return yamlfile.MustEncode(root)
 }
 
-// Equal reports whether both sets have the same canonical text.
-func (s *Set) Equal(o *Set) bool { return bytes.Equal(s.Marshal(), o.Marshal()) }
+// equal reports whether both sets have the same canonical text.
+func (s *Set) equal(o *Set) bool { return bytes.Equal(s.Marshal(), o.Marshal()) }
 
 func (r *Rule) node() *yaml.Node {
 	n := &yaml.Node{Kind: yaml.MappingNode}
 	yamlfile.Put(n, "name", yamlfile.String(r.Name))
-	if r.System() {
+	if r.system() {
 		yamlfile.Put(n, "shards", yamlfile.String("system"))
 	} else {
 		yamlfile.Put(n, "prefix", yamlfile.String(keyText(r.Prefix[1:])))

@@ -135,22 +135,6 @@ func (r *Records) Ident() (layout.Ident, bool) {
 	return id, r.mu.have
 }
 
-// CheckIdent fails with an OpenError if the identity differs from the given ids. It ignores ids that are zero.
-func (r *Records) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
-	id, ok := r.Ident()
-	switch {
-	case !ok:
-		return nil
-	case !cluster.IsZero() && cluster != id.Cluster:
-		return &storeerr.OpenError{Code: storeerr.ExitOtherCluster, Dir: r.cfg.Dir,
-			Err: fmt.Errorf("belongs to cluster %s, not %s", id.Cluster, cluster)}
-	case store != 0 && store != id.Store:
-		return &storeerr.OpenError{Code: storeerr.ExitOtherStore, Dir: r.cfg.Dir,
-			Err: fmt.Errorf("belongs to store %s, not %s", id.Store, store)}
-	}
-	return nil
-}
-
 // WriteIdent replaces the identity, including its peers and meta descriptor. It also records an access document, unless that is empty.
 func (r *Records) WriteIdent(id layout.Ident, access []byte) error {
 	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {

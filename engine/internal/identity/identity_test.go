@@ -12,7 +12,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
-	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -47,9 +46,6 @@ func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 	}
 	if id, ok := r.Ident(); !ok || id.Store != 1 || !slices.Equal(id.Peers, []layout.PeerRecord{peer}) {
 		t.Errorf("loaded %+v", id)
-	}
-	if err := r.CheckIdent(base.ClusterID{2}, 0); storeerr.ExitCode(err) != storeerr.ExitOtherCluster {
-		t.Errorf("another cluster: %v", err)
 	}
 }
 
