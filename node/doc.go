@@ -42,8 +42,8 @@
 //	inproc      the calls from HTTP to the handlers of gRPC, for the etcd port, the HTTP API and the console
 //	eventlog    the list of events that the console shows
 //
-// All groups may use audit, which writes the audit log, traffic, which counts requests for the console's charts, and otlp, which
-// exports traces. Keyspaces and backups have top-level folders of their own.
+// All groups may use audit, which writes the audit log, traffic, which counts requests for the console's charts, stores, which
+// holds the latest report of each store, and otlp, which exports traces. Keyspaces and backups have top-level folders of their own.
 //
 // # The order of the parts
 //

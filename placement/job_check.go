@@ -5,10 +5,14 @@ import (
 	"cmp"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/copyset"
 )
+
+// AliveFor is how long a store counts as alive after its last report.
+const AliveFor = 10 * time.Second
 
 // NodeStatus is what is known of a node when a job is about to move replicas.
 type NodeStatus struct {

@@ -60,6 +60,10 @@ type Epoch struct {
 	Version uint64
 }
 
+// RecoveryJump is what the recovery of a lost quorum adds to ConfVer, Version, replica ids and terms. No store can have missed so many
+// changes while its log was still of use, and people can still read the numbers.
+const RecoveryJump = 10_000
+
 // String returns conf.version, for example 3.7.
 func (e Epoch) String() string { return fmt.Sprintf("%d.%d", e.ConfVer, e.Version) }
 

@@ -23,10 +23,9 @@ var layers = map[string]int{
 	"internal/...": 0, // these may import each other
 	"backup":       0,
 
-	"engine/...":         1,
-	"transport":          1,
-	"placement/plan":     1,
-	"placement/recovery": 1,
+	"engine/...":     1,
+	"transport":      1,
+	"placement/plan": 1,
 
 	"shard/apply":          2,
 	"shard/changelog":      2,

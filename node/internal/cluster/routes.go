@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/call/caller"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 )
@@ -28,7 +29,7 @@ type ShardReports interface {
 	// Descriptor returns the newest reported descriptor of a shard.
 	Descriptor(base.ShardID) (*base.Descriptor, bool)
 	// Shards returns the state of each descriptor's shard.
-	Shards([]*base.Descriptor) []placement.ShardState
+	Shards([]*base.Descriptor) []stores.ShardState
 }
 
 // routedStore is the part of shard.Store that Routes uses.

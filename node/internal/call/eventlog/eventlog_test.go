@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/golden"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -96,7 +97,7 @@ func (w *world) Apply(ctx context.Context, steps []wire.Sub) error {
 func (w *world) leader(self base.StoreID, term uint64) *Recorder {
 	return NewRecorder(RecorderConfig{
 		Log: w.log, Self: self, Leads: func() (uint64, bool) { return term, true }, Interval: time.Second,
-		Reports: placement.NewStoreReports(w), Nodes: func(context.Context) ([]placement.Node, error) { return w.nodes, nil },
+		Reports: stores.NewReports(w), Nodes: func(context.Context) ([]placement.Node, error) { return w.nodes, nil },
 		Marks: &jobs.Marks{}, Policy: func() (placement.Part, uint64) { return 0, 0 }, AccessVersion: func() uint64 { return 0 },
 	})
 }
@@ -107,7 +108,7 @@ func (w *world) run(r *Recorder, seconds int) {
 		w.now += time.Second
 		for _, n := range w.nodes {
 			if !w.down[n.ID] {
-				err := r.cfg.Reports.Add(&placement.Report{Node: n})
+				err := r.cfg.Reports.Add(&stores.Report{Node: n})
 				w.check(err)
 			}
 		}

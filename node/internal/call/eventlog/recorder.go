@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -53,7 +54,7 @@ type RecorderConfig struct {
 	Interval time.Duration                 // between two calls of Poke
 
 	// These return cached values.
-	Reports       *placement.StoreReports
+	Reports       *stores.Reports
 	Nodes         func(context.Context) ([]placement.Node, error)
 	Retired       func() []base.StoreID
 	Marks         *jobs.Marks
@@ -136,7 +137,7 @@ type observation struct {
 	records []placement.Node
 	retired []base.StoreID
 	marks   jobs.NodeMarks
-	reports map[base.StoreID]placement.StoreState
+	reports map[base.StoreID]stores.State
 	silent  map[base.StoreID]bool // the nodes that have sent no report for placement.AliveFor
 
 	earlier, documents Documents

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -62,12 +63,12 @@ func TestASlowMetaShardMakesNoNodeCountAsDown(t *testing.T) {
 		defer conns.Close()
 		wall, responded := &skewedClock{Clock: clock.System()}, false
 		ro := &Roster{
-			Reports: placement.NewStoreReports(wall), Jobs: new(jobs.Runner), Clock: wall, ReportInterval: time.Second,
+			Reports: stores.NewReports(wall), Jobs: new(jobs.Runner), Clock: wall, ReportInterval: time.Second,
 			Dir:     placement.NewDirectory(slowKV{memKV{}, sync.OnceFunc(func() { time.Sleep(absentInterval / 2) })}),
 			Peers:   cluster.NewPeers(cluster.PeersConfig{Self: cluster.Self{Store: 1}, Book: book, Conns: conns}),
 			Recheck: func(cluster.NodeAddr) { responded = true },
 		}
-		testutil.Must(t, ro.Reports.Add(&placement.Report{Node: placement.Node{ID: 2}}))
+		testutil.Must(t, ro.Reports.Add(&stores.Report{Node: placement.Node{ID: 2}}))
 		wall.passed = 3 * ro.ReportInterval
 		ro.callAbsent(t.Context())
 		if alive := ro.Reports.Alive(2); !responded || !alive {

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
@@ -18,7 +19,7 @@ import (
 
 func TestAReportOfAnEarlierTermIsRefused(t *testing.T) {
 	r := NewReports(nil, clock.System())
-	told := &placement.Report{Node: placement.Node{ID: 2, Incarnation: 1}}
+	told := &stores.Report{Node: placement.Node{ID: 2, Incarnation: 1}}
 	r.EnterTerm(5)
 	r.EnterTerm(7) // while the report taken at 5 waits for the meta shard
 	r.EnterTerm(5)
@@ -43,7 +44,7 @@ func (c *countingClock) Boot() time.Duration {
 func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 	wall := &skewedClock{Clock: clock.System()}
 	counted := &countingClock{Clock: wall}
-	v := &View{Latest: placement.NewStoreReports(counted)}
+	v := &View{Latest: stores.NewReports(counted)}
 	d := &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd(), NextReplicaID: 5}
 	for id := range base.ReplicaID(4) {
 		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: id + 1, Store: base.StoreID(id + 1), Role: base.RoleVoter})
@@ -53,13 +54,13 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 		for i := range replicas {
 			replicas[i].Shard, replicas[i].Replica = d.Shard, base.ReplicaID(store)
 		}
-		nodeErr := v.Latest.Add(&placement.Report{Node: placement.Node{ID: store}})
+		nodeErr := v.Latest.Add(&stores.Report{Node: placement.Node{ID: store}})
 		_, err := v.report(1, &plan.StoreReport{Store: store, Full: true, Replicas: replicas})
 		if err != nil || nodeErr != nil {
 			t.Fatal(err, nodeErr)
 		}
 	}
-	expect := func(known bool, want placement.ShardState) {
+	expect := func(known bool, want stores.ShardState) {
 		t.Helper()
 		v.mu.Lock() // as a round does
 		defer v.mu.Unlock()
@@ -70,14 +71,14 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 			t.Errorf("the descriptor is %v, want known = %t", got, known)
 		}
 	}
-	expect(false, placement.ShardState{})
+	expect(false, stores.ShardState{})
 	report(4, plan.ReplicaReport{Uninitialised: true})
-	expect(false, placement.ShardState{})
+	expect(false, stores.ShardState{})
 
 	report(1, plan.ReplicaReport{Desc: d, Leads: true, Term: 6, Put: 9, Silent: []base.ReplicaID{2}})
 	report(2, plan.ReplicaReport{Desc: d, Term: 6})
 	report(3, plan.ReplicaReport{Desc: d, Term: 6, Faulted: "disk"})
-	expect(true, placement.ShardState{Leader: 1, Term: 6, PutBytes: 9, Live: 1, LiveAt: 0b1, CaughtUpAt: 1, FaultedAt: 0b100, Fault: "disk", FaultOn: 3})
+	expect(true, stores.ShardState{Leader: 1, Term: 6, PutBytes: 9, Live: 1, LiveAt: 0b1, CaughtUpAt: 1, FaultedAt: 0b100, Fault: "disk", FaultOn: 3})
 
 	counted.reads = 0
 	v.Shards(slices.Repeat([]*base.Descriptor{d}, 100))
@@ -87,12 +88,12 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 
 	wall.passed += 2 * placement.AliveFor // only n2 reports again
 	report(2, plan.ReplicaReport{Desc: d, Term: 6})
-	expect(true, placement.ShardState{PutBytes: 9, Live: 1, LiveAt: 0b10})
+	expect(true, stores.ShardState{PutBytes: 9, Live: 1, LiveAt: 0b10})
 
 	for _, r := range d.Replicas {
 		report(r.Store)
 	}
-	expect(false, placement.ShardState{PutBytes: 9})
+	expect(false, stores.ShardState{PutBytes: 9})
 }
 
 // viewOf reports to v that n1 leads s2, with these replicas.

@@ -4,7 +4,7 @@ import (
 	"encoding/binary"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
 )
@@ -18,7 +18,7 @@ type Groups[G any] struct {
 	View  *View
 	Rules *rules.Set
 	// New makes the group of a shard that is unlike all before it. If it returns nil, the walk stops before that shard.
-	New func(*base.Descriptor, placement.ShardState) *G
+	New func(*base.Descriptor, stores.ShardState) *G
 	// Add adds a shard to its group.
 	Add func(*G, base.ShardID)
 

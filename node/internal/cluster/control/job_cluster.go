@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
@@ -116,7 +117,7 @@ func (c *JobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID)
 }
 
 // justStopped computes placement.NodeStatus.JustStopped.
-func justStopped(st placement.StoreState, reported bool) bool {
+func justStopped(st stores.State, reported bool) bool {
 	return reported && !st.Alive && st.LastSeen <= placement.AliveFor
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
@@ -29,7 +30,7 @@ const nodeRecordsTTL = time.Second
 // Reports is what the meta leader knows about the nodes in its current term.
 type Reports struct {
 	// Latest holds the state of each node. It is current only while this node is the meta leader.
-	Latest  *placement.StoreReports
+	Latest  *stores.Reports
 	dir     *placement.Directory
 	clock   clock.Clock
 	members memberList
@@ -49,7 +50,7 @@ type Reports struct {
 // NewReports returns empty Reports.
 func NewReports(dir *placement.Directory, c clock.Clock) *Reports {
 	return &Reports{
-		Latest: placement.NewStoreReports(c), dir: dir, clock: c,
+		Latest: stores.NewReports(c), dir: dir, clock: c,
 		members: memberList{turn: semaphore.NewWeighted(1), etcdPorts: make(map[uint64][]byte), issued: make(map[base.StoreID]uint64)},
 	}
 }
@@ -99,7 +100,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	if err != nil || refused {
 		return &pb.ReportResponse{Versions: versions}, err
 	}
-	report := &placement.Report{
+	report := &stores.Report{
 		Speaks: membership.RangeOf(req.Versions), Accepted: clusterversion.Version(req.Versions.GetAccepted()),
 		Node: placement.Node{
 			ID: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Address: req.Address, HTTP: req.HttpAddress,
@@ -148,14 +149,14 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 
 // IsDown reports whether a node is down according to its reports. A node that has not reported in this term first gets time
 // to find the new meta leader.
-func (r *Reports) IsDown(st placement.StoreState, reported bool) bool {
+func (r *Reports) IsDown(st stores.State, reported bool) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return reported && !st.Alive || !reported && r.clock.Boot()-r.mu.since >= placement.AliveFor
 }
 
 // Stores returns the state of each node that has reported in this term.
-func (r *Reports) Stores() map[base.StoreID]placement.StoreState { return r.Latest.Stores() }
+func (r *Reports) Stores() map[base.StoreID]stores.State { return r.Latest.Stores() }
 
 // EnterTerm discards the reports of earlier terms of the meta shard.
 func (r *Reports) EnterTerm(term uint64) {
@@ -170,7 +171,7 @@ func (r *Reports) EnterTerm(term uint64) {
 }
 
 // add stores the state of a node, unless a later term has begun since the report arrived.
-func (r *Reports) add(term uint64, rep *placement.Report) error {
+func (r *Reports) add(term uint64, rep *stores.Report) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if term < r.mu.term {

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -20,7 +21,7 @@ import (
 // Roster knows which nodes the cluster has and which of them are up, and removes nodes for good. Its methods are for the meta
 // leader, which has the reports. All fields are required.
 type Roster struct {
-	Reports        *placement.StoreReports
+	Reports        *stores.Reports
 	Dir            *placement.Directory
 	Meta           *cluster.Meta
 	Jobs           *jobs.Runner
@@ -108,7 +109,7 @@ func (ro *Roster) Live(ctx context.Context) (live []uint64, err error) {
 }
 
 // inDoubt reports whether the last report of a node may be outdated: it is older than late, or the connection has broken since.
-func (ro *Roster) inDoubt(st placement.StoreState, late time.Duration) bool {
+func (ro *Roster) inDoubt(st stores.State, late time.Duration) bool {
 	return st.LastSeen > late || ro.LostWithin(st.Node.ID, st.LastSeen)
 }
 

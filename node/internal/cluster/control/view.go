@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -19,7 +20,7 @@ import (
 // and is empty unless this node is the meta leader.
 type View struct {
 	// Latest says which nodes are alive, for statuses and for the planner alike.
-	Latest *placement.StoreReports
+	Latest *stores.Reports
 
 	mu sync.Mutex // guards everything below
 	// reported is also held, after mu, to change view or the shards and replicas in it. A planning round changes neither.
@@ -140,11 +141,11 @@ func (c *View) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
 }
 
 // Shards sums up, for each descriptor, what its live members report about their shard.
-func (c *View) Shards(descs []*base.Descriptor) []placement.ShardState {
+func (c *View) Shards(descs []*base.Descriptor) []stores.ShardState {
 	c.reported.RLock()
 	defer c.reported.RUnlock()
 	alive := c.cachedAlive()
-	out := make([]placement.ShardState, len(descs))
+	out := make([]stores.ShardState, len(descs))
 	for i, d := range descs {
 		if sh := c.shardLocked(d.Shard); sh != nil {
 			out[i] = c.shardState(d, sh, alive)
@@ -167,8 +168,8 @@ func (c *View) cachedAlive() func(base.StoreID) bool {
 }
 
 // shardState sums up the reports of a shard. Groups.appendSignature must cover what it reads.
-func (c *View) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.StoreID) bool) placement.ShardState {
-	out := placement.ShardState{PutBytes: sh.Put}
+func (c *View) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.StoreID) bool) stores.ShardState {
+	out := stores.ShardState{PutBytes: sh.Put}
 	var silent, caughtUp uint64
 	for i, r := range d.Replicas {
 		p := sh.On(r.Store)

@@ -7,6 +7,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -19,32 +20,32 @@ func TestTheFingerprintCoversWhatHealthDependsOn(t *testing.T) {
 		return []plan.ReplicaReport{{Shard: d.Shard, Replica: 1, Desc: d, Leads: leads, Term: 6}}
 	}
 	for name, c := range map[string]struct {
-		node             placement.Report
+		node             stores.Report
 		shards           plan.StoreReport
 		dies, lost, same bool
 	}{
-		"a larger heap":             {node: placement.Report{HeapBytes: 9}, same: true},
+		"a larger heap":             {node: stores.Report{HeapBytes: 9}, same: true},
 		"the meta shard, as before": {shards: plan.StoreReport{Replicas: of(meta, true)}, same: true},
 		"the meta shard, changed":   {shards: plan.StoreReport{Replicas: of(meta, false)}},
 		"another shard":             {shards: plan.StoreReport{Replicas: of(user, false)}},
 		"a removed replica":         {shards: plan.StoreReport{Removed: []base.ShardID{user.Shard}}},
 		"a replica left out":        {shards: plan.StoreReport{Full: true, Replicas: of(meta, true)}},
 		"other contacts":            {shards: plan.StoreReport{Contacts: map[base.StoreID]uint64{2: 1}}},
-		"a restart":                 {node: placement.Report{Node: placement.Node{Incarnation: 1}}},
-		"a low disk":                {node: placement.Report{Level: "low"}},
-		"a failed check":            {node: placement.Report{Unhealthy: "disk"}},
+		"a restart":                 {node: stores.Report{Node: placement.Node{Incarnation: 1}}},
+		"a low disk":                {node: stores.Report{Level: "low"}},
+		"a failed check":            {node: stores.Report{Unhealthy: "disk"}},
 		"no more reports":           {dies: true},
 		"a broken connection":       {lost: true},
 	} {
 		wall := &skewedClock{Clock: clock.System()}
-		v := &View{Latest: placement.NewStoreReports(wall)}
-		report := func(node placement.Report, shards plan.StoreReport) {
+		v := &View{Latest: stores.NewReports(wall)}
+		report := func(node stores.Report, shards plan.StoreReport) {
 			node.Node.ID, shards.Store = 1, 1
 			nodeErr := v.Latest.Add(&node)
 			_, err := v.report(1, &shards)
 			testutil.Must(t, nodeErr, err)
 		}
-		report(placement.Report{}, plan.StoreReport{Full: true, Replicas: append(of(meta, true), of(user, true)...)})
+		report(stores.Report{}, plan.StoreReport{Full: true, Replicas: append(of(meta, true), of(user, true)...)})
 		before := v.Fingerprint(meta, func(base.StoreID, time.Duration) bool { return false })
 		report(c.node, c.shards)
 		if c.dies {

@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/rules"
 )
@@ -75,7 +76,7 @@ func among(d *base.Descriptor, set uint64) func(base.StoreID) bool {
 
 // HasReplicaDown reports whether a replica of a shard has failed. A learner on a running node has not, although it takes no part in the
 // shard until its copy has arrived.
-func (a *Account) HasReplicaDown(d *base.Descriptor, st *placement.ShardState) bool {
+func (a *Account) HasReplicaDown(d *base.Descriptor, st *stores.ShardState) bool {
 	for i, r := range d.Replicas {
 		silentVoter := r.Role != base.RoleLearner && st.LiveAt&(1<<i) == 0
 		if silentVoter || !a.nodes[r.Store].GetAlive() {
@@ -87,7 +88,7 @@ func (a *Account) HasReplicaDown(d *base.Descriptor, st *placement.ShardState) b
 
 // AwaitsReports reports whether a shard lacks its leader or a voter, although nothing is known to be wrong with its nodes. Every shard
 // looks like that after a split, a merge, a move or a leader transfer, until its nodes have reported again.
-func (a *Account) AwaitsReports(d *base.Descriptor, st *placement.ShardState) bool {
+func (a *Account) AwaitsReports(d *base.Descriptor, st *stores.ShardState) bool {
 	lacksVoter := false
 	for i, r := range d.Replicas {
 		if !a.nodes[r.Store].GetAlive() || a.doubted[r.Store] {
@@ -102,7 +103,7 @@ func (a *Account) AwaitsReports(d *base.Descriptor, st *placement.ShardState) bo
 
 // Add checks a shard against its placement rule, and counts it for count shards that are alike. A shard need not survive the loss of a
 // node if its rule or the size of the cluster allows no spare voter.
-func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating bool, count int) {
+func (a *Account) Add(d *base.Descriptor, st *stores.ShardState, creating bool, count int) {
 	rule := a.rules.Of(string(d.Start))
 	if st.FaultOn != 0 {
 		a.stopped.addAlike(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault), count)
@@ -149,7 +150,7 @@ func (a *Account) Add(d *base.Descriptor, st *placement.ShardState, creating boo
 }
 
 // addRepair notes which nodes could replace a lost voter of a shard.
-func (a *Account) addRepair(d *base.Descriptor, st *placement.ShardState, rule *rules.Fitter, count int) {
+func (a *Account) addRepair(d *base.Descriptor, st *stores.ShardState, rule *rules.Fitter, count int) {
 	isLost := func(r base.ReplicaDesc) bool {
 		return r.Role != base.RoleLearner && (!a.nodes[r.Store].GetAlive() || r.Store == st.FaultOn)
 	}
@@ -170,7 +171,7 @@ func takesReplicas(n *pb.NodeInfo) bool {
 	return n.Alive && n.Commission == placement.InCommission.String() && n.Draining == placement.DrainNone.String()
 }
 
-func lostQuorum(d *base.Descriptor, st *placement.ShardState) bool {
+func lostQuorum(d *base.Descriptor, st *stores.ShardState) bool {
 	return st.Leader == 0 && !base.HasQuorum(d, among(d, st.LiveAt))
 }
 
@@ -202,7 +203,7 @@ func (a *Account) canSpareANode(d *base.Descriptor, sound uint64) bool {
 
 // addVoters notes for which nodes a shard waits. A voter cannot catch up if it has stopped, or if its shard has lost its quorum, so
 // the shard does not wait for it then.
-func (a *Account) addVoters(d *base.Descriptor, st *placement.ShardState, count int) {
+func (a *Account) addVoters(d *base.Descriptor, st *stores.ShardState, count int) {
 	if lostQuorum(d, st) {
 		return
 	}

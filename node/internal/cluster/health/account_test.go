@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/rules"
 )
@@ -18,17 +19,17 @@ func TestAnEmptyNodeWaitsOnlyForShardsThatItCanHelp(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	oneDown := placement.ShardState{Leader: 1, LiveAt: 0b011, CaughtUpAt: 0b011}
+	oneDown := stores.ShardState{Leader: 1, LiveAt: 0b011, CaughtUpAt: 0b011}
 	for name, tc := range map[string]struct {
 		self     base.StoreID
-		state    placement.ShardState
+		state    stores.ShardState
 		required []rules.Selector
 		waits    bool
 	}{
 		"it can take the repair":  {self: 4, state: oneDown, waits: true},
 		"it is a voter already":   {self: 2, state: oneDown},
 		"the rule excludes it":    {self: 4, state: oneDown, required: []rules.Selector{ssd}},
-		"the shard has no quorum": {self: 4, state: placement.ShardState{LiveAt: 0b001}},
+		"the shard has no quorum": {self: 4, state: stores.ShardState{LiveAt: 0b001}},
 	} {
 		d := &base.Descriptor{Shard: 2}
 		st := &pb.ClusterStatusResponse{ShardsUnderReplicated: 1}
@@ -69,7 +70,7 @@ func TestTheRulesAreNotCalledMetWhileNodesAreMissing(t *testing.T) {
 			d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(i + 1), Store: base.StoreID(i + 1), Role: base.RoleVoter})
 		}
 		a := NewAccount(nodes, &rules.Set{})
-		a.Add(d, &placement.ShardState{Leader: 1}, false, 1)
+		a.Add(d, &stores.ShardState{Leader: 1}, false, 1)
 		checks := a.Results()
 		got := checks[slices.IndexFunc(checks, func(c *pb.HealthCheck) bool { return c.Name == "replicas wanted" })]
 		if got.Ok != tc.ok || !strings.Contains(got.Detail, tc.want) {

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -39,8 +40,8 @@ func (l *LocalVersions) Message() *pb.Versions {
 // nodeReports is what the meta leader knows about the nodes.
 type nodeReports interface {
 	Nodes(context.Context) ([]placement.Node, error)
-	Stores() map[base.StoreID]placement.StoreState
-	IsDown(st placement.StoreState, reported bool) bool
+	Stores() map[base.StoreID]stores.State
+	IsDown(st stores.State, reported bool) bool
 }
 
 // UpgraderConfig holds the dependencies of an [Upgrader].

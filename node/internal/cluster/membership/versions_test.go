@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -27,13 +28,13 @@ func (oldestMeta) Scan(context.Context, []byte, []byte, int, bool) ([]placement.
 }
 
 // onlyNode holds the reports of a cluster that consists of n1.
-type onlyNode struct{ *placement.StoreReports }
+type onlyNode struct{ *stores.Reports }
 
 func (onlyNode) Nodes(context.Context) ([]placement.Node, error) {
 	return []placement.Node{{ID: 1}}, nil
 }
 
-func (onlyNode) IsDown(st placement.StoreState, _ bool) bool { return !st.Alive }
+func (onlyNode) IsDown(st stores.State, _ bool) bool { return !st.Alive }
 
 type advancedClock struct {
 	clock.Clock
@@ -44,14 +45,14 @@ func (c *advancedClock) Boot() time.Duration { return c.Clock.Boot() + c.by }
 
 func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 	wall := &advancedClock{Clock: clock.System()}
-	reports := onlyNode{placement.NewStoreReports(wall)}
+	reports := onlyNode{stores.NewReports(wall)}
 	supported := clusterversion.Own
 	u := NewUpgrader(UpgraderConfig{
 		Local: &LocalVersions{Supported: supported}, Settle: -time.Hour, Dir: placement.NewDirectory(oldestMeta{}),
 		Marks: new(jobs.Marks), Reports: reports, Clock: wall,
 	})
 	for _, confirmed := range []bool{false, true} {
-		testutil.Must(t, reports.Add(&placement.Report{Node: placement.Node{ID: 1}, Speaks: supported}))
+		testutil.Must(t, reports.Add(&stores.Report{Node: placement.Node{ID: 1}, Speaks: supported}))
 		wall.by += time.Second
 		begins := false
 		u.Advance(t.Context(), 1, func() bool { begins = true; return false })

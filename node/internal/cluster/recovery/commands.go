@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
-	planner "github.com/shardd/shardd/placement/recovery"
+	"github.com/shardd/shardd/node/internal/cluster/recovery/planner"
 )
 
 // RecoverQuorum implements the RPC of AdminService. Any surviving node serves it, because the meta shard may be lost too.

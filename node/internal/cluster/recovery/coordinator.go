@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/cluster/recovery/planner"
 	"github.com/shardd/shardd/placement"
-	planner "github.com/shardd/shardd/placement/recovery"
 )
 
 // Run coordinates the recoveries that are started on this node, until ctx ends.
@@ -383,7 +383,7 @@ func (r *Recoverer) recreatedMeta(g *survey, plan *planner.Plan) ([]*pb.KeyValue
 
 // skipIDs keeps a recreated meta shard from allocating an id twice. It does nothing if the meta shard was not lost.
 func (r *Recoverer) skipIDs(ctx context.Context, g *survey) error {
-	if r.cfg.Meta.Desc().Epoch.ConfVer < planner.Jump {
+	if r.cfg.Meta.Desc().Epoch.ConfVer < base.RecoveryJump {
 		return nil
 	}
 	var shard base.ShardID

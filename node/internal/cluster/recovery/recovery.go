@@ -1,5 +1,5 @@
 // Package recovery restores shards that have permanently lost their quorum, at the request of an operator (`shardctl unsafe
-// recover-quorum`). Package placement/recovery makes the plan, and this package carries it out. A recovery may lose
+// recover-quorum`). Package planner makes the plan, and this package carries it out. A recovery may lose
 // acknowledged writes, so it never starts without an operator who has confirmed the plan.
 //
 // The node that receives the request is the coordinator. It takes all surviving nodes through these stages:
@@ -33,7 +33,6 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
-	planner "github.com/shardd/shardd/placement/recovery"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -41,7 +40,7 @@ const (
 	// roundPause is the pause between two rounds of the coordinator.
 	roundPause = 200 * time.Millisecond
 	// A recreated meta shard may have forgotten ids that it has allocated, so it skips this many.
-	marginShards, marginNodes, marginJobs = planner.Jump, 100, planner.Jump
+	marginShards, marginNodes, marginJobs = base.RecoveryJump, 100, base.RecoveryJump
 )
 
 // recoveredStore is the part of shard.Store that a recovery uses.

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
-	planner "github.com/shardd/shardd/placement/recovery"
+	"github.com/shardd/shardd/node/internal/cluster/recovery/planner"
 )
 
 // survey describes the replicas on the disks of all nodes. Each node is asked directly, and its address book leads to further nodes.

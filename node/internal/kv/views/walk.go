@@ -13,7 +13,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/placement/recovery"
 )
 
 // Reading whole shards, as backups do.
@@ -149,8 +148,8 @@ func scaleDown(shards []*pb.CopiedShard, together uint64) {
 // recoveriesOf returns what tells the states of a shard before and after a recovery of its quorum apart. A recovery may take the
 // stamp back. If stamps are ahead of the clock they then count up to the same value again, with other rows.
 func (s *Service) recoveriesOf(id base.ShardID) string {
-	if d, ok := s.cfg.Store.Descriptor(id); ok && d != nil && d.Epoch.Version >= recovery.Jump {
-		return fmt.Sprintf("+%d", d.Epoch.Version/recovery.Jump)
+	if d, ok := s.cfg.Store.Descriptor(id); ok && d != nil && d.Epoch.Version >= base.RecoveryJump {
+		return fmt.Sprintf("+%d", d.Epoch.Version/base.RecoveryJump)
 	}
 	return ""
 }

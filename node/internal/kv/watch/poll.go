@@ -12,12 +12,12 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/placement/recovery"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/changelog"
 )
@@ -239,7 +239,7 @@ func (src *source) diverged() error {
 	switch {
 	case src.reader.Phase != feed.Following:
 		return nil
-	case src.replica.Epoch > src.reader.Epoch+recovery.Jump/2:
+	case src.replica.Epoch > src.reader.Epoch+base.RecoveryJump/2:
 		return errRecovered
 	case src.reader.Stamp > src.replica.Stamp || skipped:
 		return errDiverged

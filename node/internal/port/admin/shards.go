@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/control"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
+	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -172,7 +173,7 @@ type shardInfo struct {
 	leader   base.StoreID
 	term     uint64
 	putBytes uint64
-	state    placement.ShardState
+	state    stores.ShardState
 }
 
 func shardInfos(page []placement.Shard, view *control.View, store localReplicas) []shardInfo {

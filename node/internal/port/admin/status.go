@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/control"
 	"github.com/shardd/shardd/node/internal/cluster/health"
-	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/node/internal/stores"
 )
 
 // The status counts every shard. The index in the meta shard is complete, but slow to read. The reports in memory are quick, but
@@ -195,7 +195,7 @@ func (c *census) followReports(from []byte) (last *base.Descriptor) {
 	}
 }
 
-func (c *census) newSettledGroup(d *base.Descriptor, st placement.ShardState) *shardGroup {
+func (c *census) newSettledGroup(d *base.Descriptor, st stores.ShardState) *shardGroup {
 	if c.account.AwaitsReports(d, &st) && time.Until(c.settleBy) > 0 {
 		return nil
 	}

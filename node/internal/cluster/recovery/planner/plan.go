@@ -1,4 +1,4 @@
-package recovery
+package planner
 
 import (
 	"bytes"
@@ -207,10 +207,10 @@ func (m *planner) planSurvivor(it *shardState) Shard {
 			s.Dropped = append(s.Dropped, Drop{Store: r.Store, Shard: r.Shard, Replica: r.Replica})
 		}
 	}
-	s.Term += Jump
+	s.Term += base.RecoveryJump
 	s.Desc = &base.Descriptor{
-		Shard: it.id, Start: s.Start, End: s.End, NextReplicaID: next + Jump,
-		Epoch:    base.Epoch{ConfVer: it.newest.Epoch.ConfVer + Jump, Version: it.newest.Epoch.Version + Jump},
+		Shard: it.id, Start: s.Start, End: s.End, NextReplicaID: next + base.RecoveryJump,
+		Epoch:    base.Epoch{ConfVer: it.newest.Epoch.ConfVer + base.RecoveryJump, Version: it.newest.Epoch.Version + base.RecoveryJump},
 		Replicas: []base.ReplicaDesc{{Replica: c.Replica, Store: c.Store, Role: base.RoleVoter}},
 	}
 	s.Loss = it.loss()
@@ -262,8 +262,8 @@ func (m *planner) planHole(start, end []byte, load map[base.StoreID]int) {
 	load[on]++
 	s := Shard{Start: start, End: end, On: on, Loss: "everything: no replica has survived, so the key range is recreated empty"}
 	d := &base.Descriptor{
-		Start: start, End: end, NextReplicaID: Jump + 1, Epoch: base.Epoch{ConfVer: Jump, Version: m.maxVersion + Jump},
-		Replicas: []base.ReplicaDesc{{Replica: Jump, Store: on, Role: base.RoleVoter}},
+		Start: start, End: end, NextReplicaID: base.RecoveryJump + 1, Epoch: base.Epoch{ConfVer: base.RecoveryJump, Version: m.maxVersion + base.RecoveryJump},
+		Replicas: []base.ReplicaDesc{{Replica: base.RecoveryJump, Store: on, Role: base.RoleVoter}},
 	}
 	if start[0] == base.SpaceSystem {
 		s.Shard, d.Shard = base.MetaShard, base.MetaShard

@@ -1,4 +1,4 @@
-package recovery
+package planner
 
 import (
 	"bytes"
@@ -196,8 +196,8 @@ func TestPlans(t *testing.T) {
 					continue
 				}
 				d := s.Desc
-				if d.Replicas[0].Store != s.Survivor || d.Epoch.ConfVer <= Jump || d.Epoch.Version <= Jump || d.NextReplicaID <= Jump ||
-					s.Term <= Jump || len(d.Replicas) != 1 {
+				if d.Replicas[0].Store != s.Survivor || d.Epoch.ConfVer <= base.RecoveryJump || d.Epoch.Version <= base.RecoveryJump || d.NextReplicaID <= base.RecoveryJump ||
+					s.Term <= base.RecoveryJump || len(d.Replicas) != 1 {
 					t.Errorf("%s at term %d", d, s.Term)
 				}
 			}

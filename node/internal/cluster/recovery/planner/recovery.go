@@ -1,4 +1,4 @@
-// Package recovery plans how to restore shards that have permanently lost their quorum. Its input is the list of replicas
+// Package planner plans how to restore shards that have permanently lost their quorum. Its input is the list of replicas
 // on each surviving store. The plan says which replica becomes the only member of its shard, which descriptor that replica
 // gets, which replicas are discarded, what data may be lost, and which problems prevent the recovery. The package only
 // computes the plan and changes nothing.
@@ -15,7 +15,7 @@
 //   - A key range that no shard owns has no survivor and is recreated empty. A faulted replica does not count as a survivor,
 //     even if only one of its blocks is corrupt, but the operator must consent separately before it is discarded.
 //   - Epochs, replica ids and terms jump ahead, so that any state on the lost stores is older than the recovered state.
-package recovery
+package planner
 
 import (
 	"crypto/sha256"
@@ -24,10 +24,6 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 )
-
-// Jump is added to ConfVer, Version, replica ids and terms. No store can have missed so many changes while its log was
-// still of use, and people can still read the numbers.
-const Jump = 10_000
 
 // Replica is one replica on a surviving store, as that store has it.
 type Replica struct {

@@ -1,9 +1,11 @@
-package placement
+package stores
 
 import (
 	"errors"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/placement"
 )
 
 type manualClock struct{ now time.Duration }
@@ -13,11 +15,11 @@ func (c *manualClock) Wall() time.Time     { return time.Unix(0, 0) }
 
 func TestAStoreIsAliveForAWhileAfterItsReport(t *testing.T) {
 	clk := &manualClock{now: time.Hour}
-	v := NewStoreReports(clk)
-	if err := v.Add(&Report{Node: Node{ID: 1}, FreeBytes: 7, Level: "low", Unhealthy: "engine: slow"}); err != nil {
+	v := NewReports(clk)
+	if err := v.Add(&Report{Node: placement.Node{ID: 1}, FreeBytes: 7, Level: "low", Unhealthy: "engine: slow"}); err != nil {
 		t.Fatal(err)
 	}
-	clk.now += AliveFor
+	clk.now += placement.AliveFor
 	if st := v.Stores()[1]; !st.Alive || st.FreeBytes != 7 || st.Level != "low" || st.Unhealthy != "engine: slow" {
 		t.Errorf("the store is %+v", st)
 	}
@@ -32,13 +34,13 @@ func TestAStoreIsAliveForAWhileAfterItsReport(t *testing.T) {
 }
 
 func TestALateReportIsRefused(t *testing.T) {
-	v := NewStoreReports(&manualClock{now: time.Hour})
+	v := NewReports(&manualClock{now: time.Hour})
 	for _, c := range []struct {
 		incarnation, number uint64
 		err                 error
 		stored              uint64
-	}{{2, 9, nil, 9}, {2, 8, ErrStale, 9}, {1, 10, ErrStale, 9}, {3, 1, nil, 1}} {
-		err := v.Add(&Report{Node: Node{ID: 1, Incarnation: c.incarnation}, Number: c.number, DiskBytes: c.number})
+	}{{2, 9, nil, 9}, {2, 8, placement.ErrStale, 9}, {1, 10, placement.ErrStale, 9}, {3, 1, nil, 1}} {
+		err := v.Add(&Report{Node: placement.Node{ID: 1, Incarnation: c.incarnation}, Number: c.number, DiskBytes: c.number})
 		if got := v.Stores()[1].DiskBytes; !errors.Is(err, c.err) || got != c.stored {
 			t.Errorf("%+v: %v, and report %d is stored", c, err, got)
 		}

@@ -1,4 +1,6 @@
-package placement
+// Package stores keeps the latest report of each store in the memory of the meta shard's leader, and says which stores are alive. It
+// stores nothing on disk and calls no node.
+package stores
 
 import (
 	"fmt"
@@ -8,14 +10,12 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/placement"
 )
-
-// AliveFor is how long a store counts as alive after its last report.
-const AliveFor = 10 * time.Second
 
 // Report is what a store tells the leader of the meta shard about itself each second.
 type Report struct {
-	Node Node
+	Node placement.Node
 	// Number rises with each report of an incarnation.
 	Number    uint64
 	DiskBytes uint64
@@ -32,9 +32,9 @@ type Report struct {
 	Accepted clusterversion.Version
 }
 
-// StoreState is what the view knows of one store.
-type StoreState struct {
-	Node      Node
+// State is what the view knows of one store.
+type State struct {
+	Node      placement.Node
 	Alive     bool
 	LastSeen  time.Duration // age of the last report
 	DiskBytes uint64
@@ -65,9 +65,9 @@ type ShardState struct {
 	FaultOn base.StoreID
 }
 
-// StoreReports holds the latest report of each store in the memory of the meta shard's leader. A new leader starts with an
+// Reports holds the latest report of each store in the memory of the meta shard's leader. A new leader starts with an
 // empty one. The replicas are in a plan.View. It is safe for concurrent use.
-type StoreReports struct {
+type Reports struct {
 	clock clock.Clock
 
 	mu struct {
@@ -77,47 +77,49 @@ type StoreReports struct {
 }
 
 type storeReport struct {
-	state  StoreState // without Alive and LastSeen, which depend on the time
+	state  State // without Alive and LastSeen, which depend on the time
 	number uint64
 	seen   time.Duration // Boot
 	// silent means that the store did not answer a question, and has not reported since.
 	silent bool
 }
 
-func (s *storeReport) alive(now time.Duration) bool { return !s.silent && now-s.seen <= AliveFor }
+func (s *storeReport) alive(now time.Duration) bool {
+	return !s.silent && now-s.seen <= placement.AliveFor
+}
 
-// NewStoreReports returns an empty StoreReports that uses the boot time of c.
-func NewStoreReports(c clock.Clock) *StoreReports {
-	v := &StoreReports{clock: c}
+// NewReports returns an empty Reports that uses the boot time of c.
+func NewReports(c clock.Clock) *Reports {
+	v := &Reports{clock: c}
 	v.mu.stores = make(map[base.StoreID]*storeReport)
 	return v
 }
 
 // Reset removes everything. A node calls it when it becomes leader of the meta shard.
-func (v *StoreReports) Reset() {
+func (v *Reports) Reset() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	clear(v.mu.stores)
 }
 
-// Add applies a report. ErrStale means that there already is a later report of this store.
-func (v *StoreReports) Add(r *Report) error {
+// Add applies a report. placement.ErrStale means that there already is a later report of this store.
+func (v *Reports) Add(r *Report) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := v.mu.stores[r.Node.ID]
 	if s != nil && r.Node.Incarnation < s.state.Node.Incarnation {
 		return fmt.Errorf("the report of %s is from incarnation %d, but incarnation %d has already reported: %w",
-			r.Node.ID, r.Node.Incarnation, s.state.Node.Incarnation, ErrStale)
+			r.Node.ID, r.Node.Incarnation, s.state.Node.Incarnation, placement.ErrStale)
 	}
 	if s != nil && r.Node.Incarnation == s.state.Node.Incarnation && r.Number < s.number {
-		return fmt.Errorf("report %d of %s arrived after report %d: %w", r.Number, r.Node.ID, s.number, ErrStale)
+		return fmt.Errorf("report %d of %s arrived after report %d: %w", r.Number, r.Node.ID, s.number, placement.ErrStale)
 	}
 	if s == nil || r.Node.Incarnation != s.state.Node.Incarnation {
 		s = &storeReport{}
 		v.mu.stores[r.Node.ID] = s
 	}
 	s.number, s.seen, s.silent = r.Number, v.clock.Boot(), false
-	s.state = StoreState{
+	s.state = State{
 		Node: r.Node, DiskBytes: r.DiskBytes, HeapBytes: r.HeapBytes, Replicas: r.Replicas, Leaders: r.Leaders,
 		FreeBytes: r.FreeBytes, Level: r.Level, Unhealthy: r.Unhealthy, Speaks: r.Speaks, Accepted: r.Accepted,
 	}
@@ -126,7 +128,7 @@ func (v *StoreReports) Add(r *Report) error {
 
 // Silent records that a store did not answer a question. The store counts as dead until it reports again. asked is the
 // boot time of the question; a later report proves that the store is alive.
-func (v *StoreReports) Silent(id base.StoreID, asked time.Duration) {
+func (v *Reports) Silent(id base.StoreID, asked time.Duration) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if s := v.mu.stores[id]; s != nil && s.seen < asked {
@@ -135,11 +137,11 @@ func (v *StoreReports) Silent(id base.StoreID, asked time.Duration) {
 }
 
 // Stores returns the state of every store that has reported.
-func (v *StoreReports) Stores() map[base.StoreID]StoreState {
+func (v *Reports) Stores() map[base.StoreID]State {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	now := v.clock.Boot()
-	out := make(map[base.StoreID]StoreState, len(v.mu.stores))
+	out := make(map[base.StoreID]State, len(v.mu.stores))
 	for id, s := range v.mu.stores {
 		state := s.state
 		state.Alive, state.LastSeen = s.alive(now), now-s.seen
@@ -149,7 +151,7 @@ func (v *StoreReports) Stores() map[base.StoreID]StoreState {
 }
 
 // Alive reports whether a store counts as alive.
-func (v *StoreReports) Alive(id base.StoreID) bool {
+func (v *Reports) Alive(id base.StoreID) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := v.mu.stores[id]
