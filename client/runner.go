@@ -67,7 +67,7 @@ func (u *runner) try(ctx context.Context, losses int) (done bool, err error) {
 	deadline, _ := ctx.Deadline()
 	// Nobody is made to wait for a run that will not end in time.
 	if u.writes && (losses >= claimAfter || u.contended) && time.Until(deadline) > u.took {
-		claim = routes.Claim(ctx, u.lost, min(hold, time.Until(deadline)))
+		claim = routes.Claim(ctx, 0, u.lost, min(hold, time.Until(deadline)))
 		defer func() { routes.Unclaim(ctx, claim) }()
 	}
 	began := time.Now()

@@ -232,7 +232,7 @@ func TestPebblesFatalfEndsItsGoroutineAndStopsTheStore(t *testing.T) {
 	returned, ended := false, make(chan struct{})
 	go func() {
 		defer close(ended)
-		pebbleLogger{e.events, e.state}.Fatalf("reason %d: %v", 7, boom)
+		eventlog.PebbleLogger{Events: e.events, State: e.state}.Fatalf("reason %d: %v", 7, boom)
 		returned = true
 	}()
 	<-ended
@@ -291,7 +291,7 @@ func TestABlockedLogBlocksNoWrite(t *testing.T) {
 	e := mustOpen(t, o)
 	for i := range 50 {
 		for range eventlog.EventQueueLen / 10 {
-			pebbleLogger{e.events, e.state}.Errorf("chatter")
+			eventlog.PebbleLogger{Events: e.events, State: e.state}.Errorf("chatter")
 		}
 		commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{}, userValue(i)) })
 		if err := e.checkpoints.FlushAll(); err != nil {

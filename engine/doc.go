@@ -36,6 +36,7 @@
 //	              snapshot      receiving and installing a Raft snapshot
 //	              tableset      the staged rows of a restore
 //	              ingest        replacing a range of keys by tables
+//	              scratch       temporary files
 //	              tracker       the keys written since a backup
 //	Resources     space         free disk space, what Pebble's jobs may take of it, and the reserve for a start on a full disk
 //	              reclaim       freeing the space of deleted, overwritten and expired rows

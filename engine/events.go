@@ -2,51 +2,17 @@ package engine
 
 import (
 	"errors"
-	"fmt"
 	"log/slog"
-	"runtime"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/eventlog"
-	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // emptyFlush is the text of the error, not exported by Pebble, with which a flush of nothing ends.
 const emptyFlush = "pebble: empty table"
-
-// pebbleLogger is Pebble's Logger. Its lines are for debugging Pebble; operators get the events of newListener.
-type pebbleLogger struct {
-	events *eventlog.Log
-	state  *lifecycle.State
-}
-
-func (p pebbleLogger) Infof(format string, args ...any) {
-	if p.events.Enabled(slog.LevelDebug) {
-		p.events.Log(slog.LevelDebug, fmt.Sprintf(format, args...))
-	}
-}
-
-func (p pebbleLogger) Errorf(format string, args ...any) {
-	p.events.Log(slog.LevelError, fmt.Sprintf(format, args...))
-}
-
-// Fatalf records the reason and never returns: Pebble's state is undefined after it. It ends the goroutine it is on
-// with its deferred calls, so that a caller's joins still work.
-func (p pebbleLogger) Fatalf(format string, args ...any) {
-	cause := fmt.Errorf(format, args...)
-	for _, a := range args {
-		if err, ok := a.(error); ok {
-			cause = fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), err)
-			break
-		}
-	}
-	p.state.Fail(fmt.Errorf("pebble: %w", cause))
-	p.state.MarkPebbleDead()
-	runtime.Goexit()
-}
 
 // newListener wires Pebble's events to the log and the counters. It runs on Pebble's goroutines, some of them under
 // Pebble's locks: nothing in it waits, unless it says so.

@@ -7,6 +7,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/inspect"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/precheck"
@@ -96,7 +97,7 @@ func runInspection(o Options, cfg inspect.Config) (*Inspection, error) {
 		po := e.opts.pebbleOptions()
 		po.FS, po.Lock, po.CacheSize = e.dir.FS, lock, e.opts.CacheBytes
 		po.ReadOnly, po.ErrorIfNotExists, po.DisableAutomaticCompactions = true, true, true
-		po.Logger, po.EventListener = pebbleLogger{e.events, e.state}, newListener(e)
+		po.Logger, po.EventListener = eventlog.PebbleLogger{Events: e.events, State: e.state}, newListener(e)
 		db, err := e.openPebble(po)
 		if err != nil {
 			return err
@@ -128,7 +129,7 @@ func SalvageRows(o Options, visit RowFunc, lost func(Loss)) error {
 	open := func(fs vfs.FS) (*pebble.DB, error) {
 		po := e.opts.pebbleOptions()
 		po.FS, po.ReadOnly, po.DisableConsistencyCheck, po.CacheSize = fs, true, true, e.opts.CacheBytes/2
-		po.Logger = pebbleLogger{e.events, e.state}
+		po.Logger = eventlog.PebbleLogger{Events: e.events, State: e.state}
 		po.EventListener = &pebble.EventListener{DataCorruption: func(pebble.DataCorruptionInfo) {}} // the default ends the process
 		return e.openPebble(po)
 	}

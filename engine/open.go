@@ -271,7 +271,7 @@ func (e *Engine) openDB() (err error) {
 	}
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady
-	po.Logger = pebbleLogger{e.events, e.state}
+	po.Logger = eventlog.PebbleLogger{Events: e.events, State: e.state}
 	po.EventListener = newListener(e)
 	po.CompactionConcurrencyRange = func() (int, int) {
 		extra := e.damage.ExtraCompactions()

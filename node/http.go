@@ -2,7 +2,6 @@ package node
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"io"
 	"log/slog"
@@ -33,7 +32,7 @@ type page struct {
 
 // pages returns /metrics, /livez, /readyz, the console and, if it is enabled, pprof.
 func (n *Node) pages() []page {
-	metrics := buffered(promhttp.HandlerFor(n.Metrics(), promhttp.HandlerOpts{
+	metrics := intake.Buffered(promhttp.HandlerFor(n.Metrics(), promhttp.HandlerOpts{
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelWarn), MaxRequestsInFlight: 4,
 	}))
 	out := []page{
@@ -226,30 +225,6 @@ func withBody(page http.HandlerFunc) http.HandlerFunc {
 			page(w, &read)
 		}
 	}
-}
-
-// buffered sends the response only after the handler has ended.
-func buffered(h http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		k := &bufferedResponse{header: w.Header()}
-		h.ServeHTTP(k, r)
-		if k.code != 0 {
-			w.WriteHeader(k.code)
-		}
-		_, _ = w.Write(k.body.Bytes()) // fails only if the client has gone
-	})
-}
-
-type bufferedResponse struct {
-	header http.Header
-	code   int
-	body   bytes.Buffer
-}
-
-func (k *bufferedResponse) Header() http.Header         { return k.header }
-func (k *bufferedResponse) Write(b []byte) (int, error) { return k.body.Write(b) }
-func (k *bufferedResponse) WriteHeader(code int) {
-	k.code = cmp.Or(k.code, code)
 }
 
 // limitHTTPConnections bounds the connections to the HTTP address. Once a connection is used for data, it counts among the

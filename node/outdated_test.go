@@ -57,10 +57,10 @@ func TestTheLastReportOfALostNodeStopsCounting(t *testing.T) {
 		})
 
 		victim.halt()
-		stopped, cfg := time.Now(), plan.Config{}.WithDefaults()
+		stopped := time.Now()
 		eventually(t, "the planner knows that the node is down, although nobody asks for a status", func(context.Context) (err error) {
 			lead.member().plan.Read(func(v *plan.View) {
-				if v.Alive(v.Store(lost), &cfg) {
+				if !v.Store(lost).Silent() {
 					err = errPending
 				}
 			})

@@ -25,12 +25,9 @@ type Claim struct {
 
 // Claim claims the keys of valid steps for a time, shard by shard in key order, so that claims never wait for each other
 // in a circle (T6). It stops at the first shard that fails. A time above wire.MaxClaim needs KeepClaim.
-func (r *Router) Claim(ctx context.Context, steps []byte, d time.Duration) Claim {
-	return r.RenewClaim(ctx, 0, steps, d)
-}
-
-// RenewClaim is Claim for the owner of an earlier claim, and no other writer comes in between. An owner of 0 makes a new claim.
-func (r *Router) RenewClaim(ctx context.Context, owner uint64, steps []byte, d time.Duration) Claim {
+//
+// An owner of 0 makes a new claim. The owner of an earlier claim renews it, and no other writer comes in between.
+func (r *Router) Claim(ctx context.Context, owner uint64, steps []byte, d time.Duration) Claim {
 	c := Claim{Owner: cmp.Or(owner, rand.Uint64(), 1), began: time.Now()}
 	pieces, _ := r.Cut(ctx, withoutValues(steps)) // the transaction will meet that error itself
 	for i := range pieces {

@@ -112,5 +112,5 @@ func (p *Planner) CanTake(v *View, cfg Config, id base.ShardID, s *Store) bool {
 	cfg = cfg.WithDefaults()
 	r, sh := round{v: v, cfg: &cfg, p: p}, cmp.Or(v.shards[id], &Shard{ID: id})
 	hasRoom := (&projectedStore{Store: s}).hasRoom(sh.Size, &cfg, false)
-	return v.Alive(s, &cfg) && s.takesReplicas() && s.Unhealthy == "" && hasRoom && !r.hasFailedOften(sh, s)
+	return v.isAlive(s, &cfg) && s.takesReplicas() && s.Unhealthy == "" && hasRoom && !r.hasFailedOften(sh, s)
 }

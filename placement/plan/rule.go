@@ -125,18 +125,18 @@ func (u *Uniform) Fit(placed []Placed) Fit {
 			f.Voters--
 		}
 	}
-	f.Isolation = Isolation(placed, u.Levels)
+	f.Isolation = isolationOf(placed, u.Levels)
 	f.VoterIsolation = f.Isolation
 	if f.Learners != 0 {
 		voters := slices.DeleteFunc(slices.Clone(placed), func(p Placed) bool { return p.Learner })
-		f.VoterIsolation = Isolation(voters, u.Levels)
+		f.VoterIsolation = isolationOf(voters, u.Levels)
 	}
 	return f
 }
 
-// Isolation returns how well replicas are spread. A pair of replicas that first differs in level i counts 1/4^i, and
+// isolationOf returns how well replicas are spread. A pair of replicas that first differs in level i counts 1/4^i, and
 // the result is the mean over all pairs. Two stores without a label are equal in that level.
-func Isolation(placed []Placed, levels []string) float64 {
+func isolationOf(placed []Placed, levels []string) float64 {
 	pairs, sum := 0, 0.0
 	for i := range placed {
 		for j := range i {

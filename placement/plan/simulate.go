@@ -142,7 +142,7 @@ func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 		n := &TrialNode{ID: s.ID, Labels: s.Labels, Before: TrialCounts{s.Replicas, s.Leaders, s.Bytes}}
 		nodes[s.ID] = n
 		capacity, low, highest = max(capacity, s.DiskCapacity), max(low, s.DiskLow), max(highest, s.ID)
-		if !w.v.Alive(s, &w.cfg) {
+		if !w.v.isAlive(s, &w.cfg) {
 			w.dead[s.ID] = true
 			n.Note = "down"
 		}

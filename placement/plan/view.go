@@ -256,7 +256,7 @@ func (v *View) tick(cfg *Config, now time.Duration) {
 	v.advance(now)
 	v.setLimits(cfg)
 	for _, s := range v.order {
-		down, alive := v.isDown(s, cfg), v.Alive(s, cfg)
+		down, alive := v.isDown(s, cfg), v.isAlive(s, cfg)
 		if down != s.down || alive != s.alive {
 			s.down, s.alive = down, alive
 			s.aliveSince = v.now
@@ -308,8 +308,8 @@ func (v *View) Silence(id base.StoreID) {
 	}
 }
 
-// Alive reports whether a store has reported within cfg.AliveFor, and is not known to have stopped since.
-func (v *View) Alive(s *Store, cfg *Config) bool {
+// isAlive reports whether a store has reported within cfg.AliveFor, and is not known to have stopped since.
+func (v *View) isAlive(s *Store, cfg *Config) bool {
 	return s.Known && !s.silent && s.Commission != Removed && s.ReplacedBy == 0 && v.now-s.Seen <= cfg.AliveFor
 }
 

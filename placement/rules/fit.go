@@ -29,7 +29,7 @@ type Fit struct {
 	Voters, Learners int
 	// Misplaced counts the replicas on stores where the rule does not want them, or that another group needs.
 	Misplaced int
-	// Isolation says how well the replicas are spread, as function Isolation does. 1 is the best.
+	// Isolation says how well the replicas are spread, as plan.Fit has it. 1 is the best.
 	Isolation float64
 	// Preferred is the sum over all replicas of how well their stores meet the preferred constraints. The first
 	// constraint gives 1/2, the second 1/4, and so on.
@@ -219,7 +219,7 @@ func (f *Fitter) fit(placed []Placed) Fit {
 	return fit
 }
 
-// isolation is function Isolation on cached labels.
+// isolation computes the Isolation of plan.Fit from cached labels.
 func (f *Fitter) isolation(places []*judgedStore) float64 {
 	n, sum := len(places), 0.0
 	if n < 2 {

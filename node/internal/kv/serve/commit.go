@@ -174,7 +174,7 @@ func (k *kvService) Claim(ctx context.Context, req *pb.ClaimRequest) (*pb.ClaimR
 	}
 	claiming, cancel := withDefaultTimeout(ctx)
 	defer cancel()
-	claim := m.Router.RenewClaim(claiming, renewed.Owner, steps, hold)
+	claim := m.Router.Claim(claiming, renewed.Owner, steps, hold)
 	if err := ctx.Err(); err != nil { // nobody would end it
 		m.Router.Unclaim(ctx, claim)
 		return nil, statusOf(err)
