@@ -1,6 +1,8 @@
 // Package engine stores everything that one store has on disk: its identity, the Raft logs and states of its replicas, and the rows
 // of its shards. It uses one Pebble database and one write-ahead log, and it hides Pebble from the rest of Shardd.
 //
+// Only Shardd uses this package. Its API can change in any release.
+//
 // A read returns the bytes that were written, or an error. A write is reported as durable only after the write-ahead log is synced.
 // The first failed sync stops the store: Options.Fatal is called once, the directory is frozen as after a power loss, and later
 // writes fail with ErrStopped, while reads and Close still work. A corrupt table fails only the reads that hit it.

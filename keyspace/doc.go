@@ -1,6 +1,8 @@
 // Package keyspace implements keyspaces. A keyspace behaves like an etcd cluster of its own: it has revisions, transactions,
 // watches and leases. Its whole state is ordinary rows below one prefix. docs/design/keyspaces.md explains the design.
 //
+// Only Shardd uses this package and those below it. Their API can change in any release.
+//
 // Requests and responses are etcd's messages, and errors are etcd's gRPC statuses. The package enforces the permissions of a
 // keyspace's own users. It knows nothing of the access document and serves no port: package etcdapi does both.
 //
@@ -9,23 +11,26 @@
 //
 // # Packages
 //
-// The packages below this one receive only what they use, and none of them imports this one.
+// The packages below this one receive only what they use, and none of them imports this one. A node's ports and wiring also use these:
 //
 //	rows      the keys and values of the rows, and access to them
-//	tail      the log of a split keyspace, its indexing, and reading rows from local replicas
 //	budget    the memory of requests and responses, and caches
-//	versions  reading the keys of a revision, and their values
-//	counts    counting the keys of a range without reading them all
 //	spill     temporary files for responses and sorts that do not fit in memory
 //	users     etcd's rules for users, roles, passwords and tokens
-//	shares    what each caller uses of the queues and of the quota
 //	catalog   finding a keyspace, and its state
+//	manage    create, delete, check, activate, repair, replace and import; package node builds it beside the Service
+//
+// The others are in the folder internal:
+//
+//	tail      the log of a split keyspace, its indexing, and reading rows from local replicas
+//	versions  reading the keys of a revision, and their values
+//	counts    counting the keys of a range without reading them all
+//	shares    what each caller uses of the queues and of the quota
 //	watch     the recent changes on this node, and the streams of watches
 //	reads     ranges, comparisons and transactions
 //	sequencer the order of writes, leases and compaction
 //	locks     the Lock and Election services
 //	export    snapshot files and hashes, as etcd makes them
-//	manage    create, delete, check, activate, repair, replace and import; package node builds it beside the Service
 //
 // Package node/testkeyspace runs these packages on one store, for the tests that need no node.
 //

@@ -21,9 +21,9 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/keyspace/budget"
+	"github.com/shardd/shardd/keyspace/internal/reads"
 	"github.com/shardd/shardd/keyspace/internal/sequencer"
 	"github.com/shardd/shardd/keyspace/internal/shares"
-	"github.com/shardd/shardd/keyspace/reads"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/keyspace/users"
 )

@@ -12,13 +12,13 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/internal/export"
+	"github.com/shardd/shardd/keyspace/internal/reads"
 	"github.com/shardd/shardd/keyspace/internal/sequencer"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/internal/versions"
 	"github.com/shardd/shardd/keyspace/internal/watch"
-	"github.com/shardd/shardd/keyspace/reads"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/keyspace/spill"
-	"github.com/shardd/shardd/keyspace/tail"
 )
 
 // headTimeout bounds one read of the head. It outlasts an election.

@@ -16,10 +16,10 @@ import (
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/internal/reads"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/internal/watch"
-	"github.com/shardd/shardd/keyspace/reads"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 	"github.com/shardd/shardd/keyspace/users"
 	"github.com/shardd/shardd/router"
 )
@@ -268,3 +268,6 @@ func WatchError(ctx context.Context, err error) error {
 	}
 	return err
 }
+
+// Writes reports whether any branch of a transaction has a put or a deletion.
+func Writes(t *etcdpb.TxnRequest) bool { return reads.Writes(t) }

@@ -6,7 +6,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace/catalog"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace/internal/reads"
 	"github.com/shardd/shardd/keyspace/rows"
 	"github.com/shardd/shardd/keyspace/users"
 )

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace/budget"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace/internal/reads"
 	"github.com/shardd/shardd/keyspace/rows"
 )
 

@@ -19,7 +19,6 @@ import (
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/keyspace/catalog"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 )
 
 // The shards of startSplitEtcd, in key order. The current rows of the keys below "m" stay in the first shard of the cluster.
@@ -58,8 +57,18 @@ func (p *proc) awaitLog(want bool) {
 func (p *proc) awaitIndex() {
 	p.t.Helper()
 	k := p.locateKeyspace()
-	if err := tail.AwaitIndexed(testContext(p.t), k.Rows, &k.Head, 10*time.Millisecond); err != nil {
-		p.t.Fatal(err)
+	for ctx := testContext(p.t); k.Head.LogEnd != 0; time.Sleep(10 * time.Millisecond) {
+		found, err := k.Rows.Get(ctx, rows.Nearby, k.Rows.CheckpointKey())
+		if err != nil {
+			p.t.Fatal(err)
+		}
+		checkpoint, err := rows.DecodeCheckpoint(found[0])
+		if err != nil {
+			p.t.Fatal(err)
+		}
+		if checkpoint.Start >= k.Head.LogEnd {
+			return
+		}
 	}
 }
 

@@ -1,6 +1,8 @@
 // Package placement stores the metadata of a cluster in the meta shard: the node records, the id counters, the job records
 // and the shard index, which maps keys to shards. It also has the pure functions that decide the next step of a job.
 //
+// Only Shardd uses this package and those below it. Their API can change in any release.
+//
 // Directory reaches the meta shard only through the interface KV, so it works on any node, and on a fake store in tests.
 // Every write is conditional on the versions that were read. After a conflict, or a write with an unknown outcome,
 // Directory retries or returns an error. It never hands out an id twice. The shard index is a copy of the descriptors that

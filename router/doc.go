@@ -1,5 +1,7 @@
 // Package router sends each operation to the leader of the shard that holds its keys, and recovers from stale routes.
 //
+// Only Shardd uses this package, in the Go client and in nodes. Its API can change in any release.
+//
 // Operations use routing keys. Every operation ends in one of four outcomes: done, not done, unknown, or invalid. The main
 // parts:
 //

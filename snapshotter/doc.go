@@ -2,6 +2,8 @@
 // run and how fast, but never whether a snapshot is needed. It contains no Raft logic: the Target checks and installs each
 // snapshot.
 //
+// Only Shardd uses this package. Its API can change in any release.
+//
 // # One snapshot
 //
 //	sender                                         receiver

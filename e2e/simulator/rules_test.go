@@ -349,7 +349,7 @@ func removedRules() []removedRule {
 			code: "K4", inKeyspace: true,
 			what: "A read of a keyspace does not check whether the sweep has overtaken it.",
 			edits: []edit{
-				{"keyspace/reads/reader.go", "v.oldest == 0", "true"},
+				{"keyspace/internal/reads/reader.go", "v.oldest == 0", "true"},
 			},
 		},
 		{
@@ -371,7 +371,7 @@ func removedRules() []removedRule {
 			code: "K12", inKeyspace: true,
 			what: "A local replica serves the rows of a keyspace although it lacks writes that have left the log.",
 			edits: []edit{
-				{"keyspace/tail/shards.go", "return least != 0 && r.Stamp >= most", "return true"},
+				{"keyspace/internal/tail/shards.go", "return least != 0 && r.Stamp >= most", "return true"},
 			},
 		},
 		{

@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 	"github.com/shardd/shardd/keyspace/users"
 )
 

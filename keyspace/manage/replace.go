@@ -11,8 +11,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/keyspace/catalog"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 )
 
 // A replacement gives a keyspace the rows of a backup. The keyspace serves its old rows until the switch.

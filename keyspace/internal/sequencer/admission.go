@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace/internal/shares"
-	"github.com/shardd/shardd/keyspace/tail"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 )
 
 // A request is admitted by what it adds. That is known once it has been evaluated, because a transaction may take either branch.

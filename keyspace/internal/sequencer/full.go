@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 	"github.com/shardd/shardd/router"
 )
 

@@ -17,9 +17,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace/budget"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace/internal/reads"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 	"github.com/shardd/shardd/keyspace/users"
 )
 

@@ -16,10 +16,10 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace/budget"
+	"github.com/shardd/shardd/keyspace/internal/reads"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/internal/watch"
-	"github.com/shardd/shardd/keyspace/reads"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 	"github.com/shardd/shardd/keyspace/users"
 )
 

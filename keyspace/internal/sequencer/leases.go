@@ -21,7 +21,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/keyspace/budget"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace/internal/reads"
 	"github.com/shardd/shardd/keyspace/rows"
 )
 

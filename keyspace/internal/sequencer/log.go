@@ -11,9 +11,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace/internal/reads"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/tail"
 	"github.com/shardd/shardd/router"
 )
 

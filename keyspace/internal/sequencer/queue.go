@@ -14,7 +14,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/keyspace/budget"
-	"github.com/shardd/shardd/keyspace/tail"
+	"github.com/shardd/shardd/keyspace/internal/tail"
 	"github.com/shardd/shardd/keyspace/users"
 )
 

@@ -15,7 +15,7 @@ import (
 
 	"github.com/shardd/shardd/internal/access"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/keyspace/users"
 	"github.com/shardd/shardd/node/internal/call/decoding"
 )
@@ -155,7 +155,7 @@ var definitions = map[string]definition{
 func needsOf(req any) access.Verb {
 	switch r := req.(type) {
 	case *etcdpb.TxnRequest:
-		if reads.Writes(r) {
+		if keyspace.Writes(r) {
 			return access.Write
 		}
 	case interface{ GetPrevKv() bool }:

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/keyspace/reads"
+	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/node/internal/traffic"
 )
 
@@ -107,7 +107,7 @@ func trafficKind(req any) (traffic.Kind, bool) {
 	case *etcdpb.PutRequest, *etcdpb.DeleteRangeRequest:
 		return traffic.Write, true
 	case *etcdpb.TxnRequest:
-		if reads.Writes(r) {
+		if keyspace.Writes(r) {
 			return traffic.Write, true
 		}
 		return traffic.Read, true

@@ -17,7 +17,6 @@ import (
 
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace"
-	"github.com/shardd/shardd/keyspace/reads"
 )
 
 // The page /metrics describes one keyspace under etcd's names, so that the alerts that were written for etcd keep working. It has
@@ -104,7 +103,7 @@ func isProposal(req proto.Message) bool {
 	case *etcdpb.PutRequest, *etcdpb.DeleteRangeRequest, *etcdpb.CompactionRequest, *etcdpb.LeaseGrantRequest, *etcdpb.LeaseRevokeRequest:
 		return true
 	case *etcdpb.TxnRequest:
-		return reads.Writes(r)
+		return keyspace.Writes(r)
 	}
 	return false
 }
