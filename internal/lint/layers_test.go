@@ -135,6 +135,8 @@ var never = []struct {
 // goPackage is the part of go list's output that the rules need.
 type goPackage struct {
 	ImportPath   string
+	Name         string
+	GoFiles      []string
 	Imports      []string
 	Deps         []string
 	TestImports  []string
@@ -153,7 +155,7 @@ func TestImportsFollowTheLayers(t *testing.T) {
 
 func listPackages(t *testing.T) []goPackage {
 	t.Helper()
-	cmd := exec.Command("go", "list", "-json=ImportPath,Imports,Deps,TestImports,XTestImports", "./...")
+	cmd := exec.Command("go", "list", "-json=ImportPath,Name,GoFiles,Imports,Deps,TestImports,XTestImports", "./...")
 	cmd.Dir = root(t)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
