@@ -246,7 +246,7 @@ func Publish(ctx context.Context, s Storage, r *Round) error {
 	if err != nil {
 		return err
 	}
-	stored, err := PeekRound(ctx, s, r.Timeline, r.Number)                                       // not every storage has conditional writes
+	stored, err := peekRound(ctx, s, r.Timeline, r.Number)                                       // not every storage has conditional writes
 	if stored == nil && (err == nil || errors.Is(err, ErrLocation) && !errors.Is(err, ErrKey)) { // S3 may deny the read of a missing object
 		err = s.Put(ctx, r.Timeline.roundName(r.Number), append(text, '\n'))
 	}
@@ -264,8 +264,8 @@ func Publish(ctx context.Context, s Storage, r *Round) error {
 	return putOnce(ctx, s, r.Timeline.dir(basesDir+"/"+r.Base.name()), []byte("\n"))
 }
 
-// PeekRound is ReadRound for a round that may not exist yet. It then returns nil, at the cost of one read and no listing.
-func PeekRound(ctx context.Context, s Storage, t Timeline, number uint64) (*Round, error) {
+// peekRound is ReadRound for a round that may not exist yet. It then returns nil, at the cost of one read and no listing.
+func peekRound(ctx context.Context, s Storage, t Timeline, number uint64) (*Round, error) {
 	r, err := ReadRound(ctx, unconfirmed(s), t, number)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil

@@ -74,7 +74,7 @@ func (m model) expectIn(t *testing.T, s Storage, id string) {
 	t.Helper()
 	n := 0
 	for _, f := range must(ReadManifest(t.Context(), s, id)).Files() {
-		check(VerifyFile(t.Context(), s, f))
+		check(verifyFile(t.Context(), s, f))
 		check(ReadFile(t.Context(), s, f, func(r Row) error {
 			if want := m[string(r.Key)]; r.Version != want.Version || r.Expiry != want.Expiry || !bytes.Equal(r.Value, want.Value) {
 				t.Fatalf("%s has %v, want %v", id, r, want)
@@ -163,7 +163,7 @@ func TestAnyDamageIsFound(t *testing.T) {
 	s := openDir(t, dir)
 	m := must(ReadManifest(t.Context(), s, ""))
 	f := m.Files()[0]
-	for _, o := range f.Objects() {
+	for _, o := range f.objects() {
 		path := filepath.Join(dir, o.Path)
 		good := must(os.ReadFile(path))
 		bad := [][]byte{append(slices.Clone(good), 0)}
@@ -174,7 +174,7 @@ func TestAnyDamageIsFound(t *testing.T) {
 		}
 		for _, b := range bad {
 			check(errors.Join(os.Remove(path), os.WriteFile(path, b, 0o600)))
-			if err := VerifyFile(t.Context(), s, f); !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), o.Path) {
+			if err := verifyFile(t.Context(), s, f); !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), o.Path) {
 				t.Fatalf("%s as %x: %v", o.Path, b, err)
 			}
 		}

@@ -247,7 +247,7 @@ func TestAMissingKeyAndDamageAreToldApart(t *testing.T) {
 
 	m := must(ReadManifest(t.Context(), right, ""))
 	names := []string{m.ID + "/" + manifestName}
-	for _, o := range m.Files()[0].Objects() {
+	for _, o := range m.Files()[0].objects() {
 		names = append(names, o.Path)
 	}
 	for _, name := range names {

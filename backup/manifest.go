@@ -163,8 +163,8 @@ type File struct {
 	Diff Object `json:"diff,omitzero"`
 }
 
-// Objects returns the objects that the file consists of.
-func (f *File) Objects() []Object {
+// objects returns the objects that the file consists of.
+func (f *File) objects() []Object {
 	if f.Diff.Path == "" {
 		return []Object{f.Data, f.Sums}
 	}
@@ -246,7 +246,7 @@ func (m *Manifest) validate() error {
 			if !sh.Covers(f.Span) || j > 0 && sh.Files[j-1].endsAbove(f.Start) {
 				return fmt.Errorf("the keys of %s are out of order or outside the range", f.Data.Path)
 			}
-			if slices.ContainsFunc(f.Objects(), func(o Object) bool { return !fs.ValidPath(o.Path) }) {
+			if slices.ContainsFunc(f.objects(), func(o Object) bool { return !fs.ValidPath(o.Path) }) {
 				return fmt.Errorf("a file of shard %d is outside the backup location", sh.ID)
 			}
 		}

@@ -81,7 +81,7 @@ func (v *Inventory) CheckRows(ctx context.Context, files []File, keyID string) e
 func (v *Inventory) checkFiles(ctx context.Context, files []File, keyID string, withSums bool) error {
 	var objects []Object
 	for _, f := range files {
-		objects = append(objects, slices.DeleteFunc(f.Objects(), func(o Object) bool { return o == f.Sums && !withSums })...)
+		objects = append(objects, slices.DeleteFunc(f.objects(), func(o Object) bool { return o == f.Sums && !withSums })...)
 	}
 	slices.SortFunc(objects, func(a, b Object) int { return cmp.Compare(a.Path, b.Path) })
 	for _, o := range objects {

@@ -61,7 +61,7 @@ func Garbage(ctx context.Context, s Storage, cluster, first, last string, now ti
 		if m, err := ReadListed(ctx, s, id); err == nil {
 			needed[id] = true
 			for _, f := range m.Files() {
-				for _, o := range f.Objects() {
+				for _, o := range f.objects() {
 					needed[o.Path], needed[o.Backup()] = true, true
 				}
 			}

@@ -51,8 +51,8 @@ func ReadFile(ctx context.Context, s Storage, f File, visit func(Row) error) err
 	return nil
 }
 
-// VerifyFile reads and checks all objects of a file.
-func VerifyFile(ctx context.Context, s Storage, f File) error {
+// verifyFile reads and checks all objects of a file.
+func verifyFile(ctx context.Context, s Storage, f File) error {
 	if err := ReadFile(ctx, s, f, func(Row) error { return nil }); err != nil {
 		return err
 	}
@@ -80,7 +80,7 @@ func (m *Manifest) info() *pb.BackupInfo {
 	}
 	for _, f := range m.Files() {
 		info.Files++
-		for _, o := range f.Objects() {
+		for _, o := range f.objects() {
 			if info.StoredBytes += uint64(o.Size); o.Backup() == m.ID {
 				info.AddedBytes += uint64(o.Size)
 			}
@@ -129,7 +129,7 @@ func VerifyFor(ctx context.Context, s Storage, req *pb.VerifyBackupRequest, isOw
 	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(req.FirstFile, uint32(len(files))), Archive: req.Archive}
 	AddWarning(resp, notes...)
 	for _, f := range files[resp.NextFile:] {
-		if err := VerifyFile(ctx, WithKey(s, m.KeyID), f); errors.Is(err, ErrDamaged) {
+		if err := verifyFile(ctx, WithKey(s, m.KeyID), f); errors.Is(err, ErrDamaged) {
 			resp.Problems = append(resp.Problems, err.Error())
 		} else if err != nil {
 			return nil, err

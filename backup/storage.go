@@ -1,5 +1,7 @@
 // Package backup reads and writes backups: their storage, their row files and their manifests (docs/design/backup.md).
 //
+// Only Shardd uses this package and those below it. Their API can change in any release, but what they have stored stays readable.
+//
 // A URL names a location, which holds any number of backups:
 //
 //	ID/cluster.txt     the cluster that owns this directory; written first

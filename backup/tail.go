@@ -49,7 +49,7 @@ func (t *Tail) See(r *Round, now time.Duration) {
 func (t *Tail) Look(ctx context.Context, s Storage, now time.Duration) (reviewIsDue bool, _ error) {
 	looks := 0
 	for ; looks < maxLooks; looks++ {
-		r, err := PeekRound(ctx, s, t.Timeline, t.Seen+1)
+		r, err := peekRound(ctx, s, t.Timeline, t.Seen+1)
 		if err != nil {
 			return false, err
 		} else if r == nil {

@@ -118,7 +118,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	standby, err := Standby(ctx, s.cfg.Meta)
+	standby, err := readStandby(ctx, s.cfg.Meta)
 	if err == nil && req.Follow {
 		req, err = continueStandby(req, to, standby)
 	}

@@ -60,15 +60,15 @@ func isStandby(state *pb.ReplayState) bool { return state != nil && state.Phase 
 
 func targetOf(state *pb.ReplayState) wire.Span { return wire.UserSpan(state.StartKey, state.EndKey) }
 
-// Standby returns the state of the cluster's standby, or nil if it has never been one.
-func Standby(ctx context.Context, meta placement.KV) (*pb.ReplayState, error) {
+// readStandby returns the state of the cluster's standby, or nil if it has never been one.
+func readStandby(ctx context.Context, meta placement.KV) (*pb.ReplayState, error) {
 	state, _, err := readState(ctx, meta, placement.StandbyKey())
 	return state, err
 }
 
 // Follows reports whether the cluster is known to be a standby for a routing key.
 func Follows(ctx context.Context, meta placement.KV, key []byte) bool {
-	state, err := Standby(ctx, meta)
+	state, err := readStandby(ctx, meta)
 	return err == nil && isStandby(state) && targetOf(state).Contains(key)
 }
 
@@ -117,7 +117,7 @@ func (j *job) seed(ctx context.Context) error {
 		if _, err := j.findUnfinished(ctx); err != nil {
 			return err
 		}
-		standby, err = Standby(ctx, j.cfg.Meta)
+		standby, err = readStandby(ctx, j.cfg.Meta)
 		return err
 	}); err != nil {
 		return err
@@ -169,7 +169,7 @@ func (j *job) awaitStandby(ctx context.Context) error {
 	})
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "replaying" })
 	for fineAt := j.cfg.Clock.Boot(); ctx.Err() == nil; ctxutil.Sleep(ctx, followInterval/4) {
-		state, err := Standby(ctx, j.cfg.Meta)
+		state, err := readStandby(ctx, j.cfg.Meta)
 		if err != nil {
 			if j.cfg.Clock.Boot()-fineAt > patience {
 				return err
@@ -427,7 +427,7 @@ func (s *Service) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.Prom
 		if !ctxutil.Sleep(ctx, followInterval/10) {
 			return nil, status.FromContextError(ctx.Err()).Err()
 		}
-		if now, err := Standby(ctx, s.cfg.Meta); err == nil {
+		if now, err := readStandby(ctx, s.cfg.Meta); err == nil {
 			if now.GetProgressMs() != state.ProgressMs {
 				advancedAt = s.cfg.Clock.Boot()
 			}
@@ -496,9 +496,9 @@ func obstacleOf(state *pb.ReplayState) string {
 	return "the standby could not take over: " + state.Obstacle
 }
 
-// Status is Standby for an operator. Its error includes the obstacle.
+// Status is readStandby for an operator. Its error includes the obstacle.
 func Status(ctx context.Context, meta placement.KV) (*pb.ReplayState, error) {
-	state, err := Standby(ctx, meta)
+	state, err := readStandby(ctx, meta)
 	if obstacle := obstacleOf(state); obstacle != "" {
 		state.Error = strings.TrimPrefix(state.Error+"; "+obstacle, "; ")
 	}

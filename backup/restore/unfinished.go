@@ -208,7 +208,7 @@ func (s *Service) recordLostRestore(ctx context.Context) error {
 		if err != nil {
 			return nil, err
 		}
-		standby, err := Standby(ctx, s.cfg.Meta)
+		standby, err := readStandby(ctx, s.cfg.Meta)
 		if err != nil {
 			return nil, err
 		}
