@@ -11,14 +11,15 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/userfile"
 )
 
-// KeyFile is a file with one key per line, or a table if its name ends in .csv or .tsv. It may be UTF-8 or UTF-16, with any line
-// endings, and with commas, semicolons or tabs between columns.
+// KeyFile is a file with one key per line, or a table if its name ends in .csv or .tsv. It may have an encoding that userfile.Decode
+// knows, any line endings, and commas, semicolons or tabs between columns.
 type KeyFile struct {
 	Flag   string
 	Name   string // - is standard input
@@ -68,6 +69,9 @@ const (
 	// maxKeyLine fits the longest key with every byte escaped.
 	maxKeyLine = 64 << 10
 )
+
+// errNotUTF8 refuses a key in a code page of Windows, whose bytes differ from those of the key that is meant.
+var errNotUTF8 = errors.New("the key is not UTF-8: save the file as UTF-8, or write all keys in hex and pass --hex")
 
 // keyList gathers the keys of a file. When it is full, a sample drops a random half of its keys, and any other list fails.
 type keyList struct {
@@ -134,6 +138,9 @@ func (f KeyFile) lines(text io.Reader, keys *keyList) error {
 				f.Flag, f.Name, n, line)
 		}
 		k, err := ReadKey(line, f.Hex)
+		if !utf8.ValidString(line) {
+			err = errNotUTF8
+		}
 		if err == nil {
 			err = keys.add(k)
 		}
@@ -162,13 +169,16 @@ func (f KeyFile) separator(t CSV, text *bufio.Reader) rune {
 	if sep := t.Separator(CSVHead(text)); sep != 0 || f.Flag != "sample" && !t.named() {
 		return sep
 	}
-	return ',' // a sample has always been read by the rules of CSV
+	return ',' // a sample or a named column follows the rules of CSV
 }
 
 func (f KeyFile) table(t CSV, text *bufio.Reader, keys *keyList) error {
 	return t.Read(text, func(line int, cells []string) error {
 		if cells[0] == "" || keys.sample && comment.MatchString(cells[0]) { // a sample loses nothing if that is a key
 			return nil
+		}
+		if !utf8.ValidString(cells[0]) {
+			return errNotUTF8
 		}
 		keys.doubt(line, cells[0])
 		k, err := cli.Key(cells[0], f.Hex)

@@ -60,6 +60,8 @@ func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 	for _, tc := range []struct{ name, column, text, want string }{
 		{"-", "1", "Split key\na\nb\n", `line 1 is "Split key": if that is a heading, delete it`},
 		{"-", "1", "a\x00\n\x00b\x00", "UTF-16 without a byte order mark"},
+		{"-", "1", "a\nm\xfcller\n", "line 2: the key is not UTF-8"},
+		{"k.csv", "2", "1;a\n2;m\xfcller\n", "line 2: the key is not UTF-8"},
 		{"k.csv", "mail", "id;user\n1;a\n", `has no columns ["mail"]; it begins with id, user`},
 		{"k.csv", "2", "Users\n1;a\n2;b\n", "line 1 has 1 columns, and column 2 is wanted"},
 		{"k.csv", "user", "user\nLovelace, Ada\nb\n", "line 2 has 2 cells below 1 heading"},
