@@ -4787,12 +4787,8 @@ type InventoryResponse struct {
 	Addresses map[uint64]string `protobuf:"bytes,4,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Fenced    []uint64          `protobuf:"varint,5,rep,packed,name=fenced,proto3" json:"fenced,omitempty"`
 	// The node's record of the last recovery; recovery_id 0: there was none.
-	RecoveryId          uint64   `protobuf:"varint,6,opt,name=recovery_id,json=recoveryId,proto3" json:"recovery_id,omitempty"`
-	RecoveryCoordinator uint64   `protobuf:"varint,7,opt,name=recovery_coordinator,json=recoveryCoordinator,proto3" json:"recovery_coordinator,omitempty"`
-	RecoveryStage       string   `protobuf:"bytes,8,opt,name=recovery_stage,json=recoveryStage,proto3" json:"recovery_stage,omitempty"`
-	RecoveryToken       []byte   `protobuf:"bytes,9,opt,name=recovery_token,json=recoveryToken,proto3" json:"recovery_token,omitempty"`
-	RecoveryFailed      []uint64 `protobuf:"varint,10,rep,packed,name=recovery_failed,json=recoveryFailed,proto3" json:"recovery_failed,omitempty"`
-	RecoverySurvivors   []uint64 `protobuf:"varint,11,rep,packed,name=recovery_survivors,json=recoverySurvivors,proto3" json:"recovery_survivors,omitempty"`
+	RecoveryId    uint64 `protobuf:"varint,6,opt,name=recovery_id,json=recoveryId,proto3" json:"recovery_id,omitempty"`
+	RecoveryStage string `protobuf:"bytes,8,opt,name=recovery_stage,json=recoveryStage,proto3" json:"recovery_stage,omitempty"`
 	// What the node would register with.
 	HttpAddress   string            `protobuf:"bytes,12,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
 	Labels        map[string]string `protobuf:"bytes,13,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -4874,39 +4870,11 @@ func (x *InventoryResponse) GetRecoveryId() uint64 {
 	return 0
 }
 
-func (x *InventoryResponse) GetRecoveryCoordinator() uint64 {
-	if x != nil {
-		return x.RecoveryCoordinator
-	}
-	return 0
-}
-
 func (x *InventoryResponse) GetRecoveryStage() string {
 	if x != nil {
 		return x.RecoveryStage
 	}
 	return ""
-}
-
-func (x *InventoryResponse) GetRecoveryToken() []byte {
-	if x != nil {
-		return x.RecoveryToken
-	}
-	return nil
-}
-
-func (x *InventoryResponse) GetRecoveryFailed() []uint64 {
-	if x != nil {
-		return x.RecoveryFailed
-	}
-	return nil
-}
-
-func (x *InventoryResponse) GetRecoverySurvivors() []uint64 {
-	if x != nil {
-		return x.RecoverySurvivors
-	}
-	return nil
 }
 
 func (x *InventoryResponse) GetHttpAddress() string {
@@ -5925,7 +5893,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\vrecovery_id\x18\x03 \x01(\x04R\n" +
 	"recoveryId\x12\x1f\n" +
 	"\vasking_node\x18\x04 \x01(\x04R\n" +
-	"askingNode\"\xec\x05\n" +
+	"askingNode\"\xc6\x04\n" +
 	"\x11InventoryResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x123\n" +
 	"\breplicas\x18\x02 \x03(\v2\x17.shardd.v1.LocalReplicaR\breplicas\x12\x12\n" +
@@ -5933,13 +5901,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\taddresses\x18\x04 \x03(\v2+.shardd.v1.InventoryResponse.AddressesEntryR\taddresses\x12\x16\n" +
 	"\x06fenced\x18\x05 \x03(\x04R\x06fenced\x12\x1f\n" +
 	"\vrecovery_id\x18\x06 \x01(\x04R\n" +
-	"recoveryId\x121\n" +
-	"\x14recovery_coordinator\x18\a \x01(\x04R\x13recoveryCoordinator\x12%\n" +
-	"\x0erecovery_stage\x18\b \x01(\tR\rrecoveryStage\x12%\n" +
-	"\x0erecovery_token\x18\t \x01(\fR\rrecoveryToken\x12'\n" +
-	"\x0frecovery_failed\x18\n" +
-	" \x03(\x04R\x0erecoveryFailed\x12-\n" +
-	"\x12recovery_survivors\x18\v \x03(\x04R\x11recoverySurvivors\x12!\n" +
+	"recoveryId\x12%\n" +
+	"\x0erecovery_stage\x18\b \x01(\tR\rrecoveryStage\x12!\n" +
 	"\fhttp_address\x18\f \x01(\tR\vhttpAddress\x12@\n" +
 	"\x06labels\x18\r \x03(\v2(.shardd.v1.InventoryResponse.LabelsEntryR\x06labels\x12\x18\n" +
 	"\aversion\x18\x0e \x01(\tR\aversion\x12 \n" +
@@ -5949,7 +5912,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xba\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\a\x10\bJ\x04\b\t\x10\f\"\xba\x03\n" +
 	"\fLocalReplica\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x1d\n" +
 	"\n" +

@@ -43,9 +43,7 @@ func (r *Recoverer) Inventory(ctx context.Context, req *pb.InventoryRequest) (*p
 		resp.Fenced = append(resp.Fenced, uint64(f.Store))
 	}
 	if rec := id.Recovery; rec != nil {
-		resp.RecoveryId, resp.RecoveryCoordinator = rec.ID, uint64(rec.Coordinator)
-		resp.RecoveryStage, resp.RecoveryToken = rec.Stage.String(), rec.Token[:]
-		resp.RecoveryFailed, resp.RecoverySurvivors = numbers(rec.Failed), numbers(rec.Survivors)
+		resp.RecoveryId, resp.RecoveryStage = rec.ID, rec.Stage.String()
 	}
 	if req.RecoveryId != 0 && req.RecoveryId != resp.RecoveryId {
 		return nil, status.Errorf(codes.Aborted, "%s is in recovery %d, not %d", r.self.Store, resp.RecoveryId, req.RecoveryId)
