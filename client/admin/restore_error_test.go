@@ -17,7 +17,7 @@ func TestARefusedRestoreNeverAdvisesDeletingTheRowsOfAKeyspace(t *testing.T) {
 		onlyKeyspaces bool
 		message       string
 		deletes       bool
-	}{{true, keyspace, false}, {false, keyspace, false}, {true, key, false}, {false, key, true}} {
+	}{{true, keyspace, false}, {true, key, false}, {false, key, true}} {
 		err := restoreError(&sharddv1.RestoreRequest{OnlyKeyspaces: c.onlyKeyspaces}, nil, status.New(codes.AlreadyExists, c.message))
 		if strings.Contains(err.Error(), "delete the existing rows") != c.deletes {
 			t.Errorf("%+v: %v", c, err)

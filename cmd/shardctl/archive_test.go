@@ -59,7 +59,7 @@ func TestARestoreToATimeAndAStandby(t *testing.T) {
 		standby.run("backup restore prod --follow", 0, "the cluster is a standby, and has the data of")
 		standby.run("backup status", 0, "standby of prod: following, at .* ago")
 		standby.run("put user/3 eve", cli.ExitUsage, "until `shardctl backup promote`")
-		standby.run("backup restore prod", cli.ExitConflict, "is a standby for keys of the target")
+		standby.run("backup restore prod --at latest", cli.ExitConflict, "is a standby for keys of the target")
 		standby.run("backup promote", cli.ExitUsage, "--yes")
 		standby.run("backup promote --yes", 0, "the standby is promoted, and has the data of")
 		standby.run("put user/3 eve", 0, "")

@@ -367,6 +367,9 @@ func TestAFollowedImportEndsWithTheLatestUsers(t *testing.T) {
 		m.to.client("copy").wantUsers()
 		m.to.run("keyspace check copy", 0, "")
 
+		copied := m.to.client("copy")
+		_, err := copied.auth.AuthDisable(copied.logIn("root"), &etcdpb.AuthDisableRequest{})
+		copied.must(err)
 		m.to.run("keyspace delete copy --yes", 0, "")
 		m.follow("--etcd-user=root --skip-users").stop()
 		m.run("--finish --etcd-user=root", 0, "users and roles are not imported.*is active")

@@ -76,7 +76,7 @@ func TestAnUnfinishedRestoreIsShownUntilItIsAbandoned(t *testing.T) {
 		u := newBackupUser(t, func(cfg *node.Config) { cfg.Settings.Backup.Dir = dir })
 		u.run("put a", 0, "", strings.Repeat("x", 10_000))
 		u.run("backup create prod", 0, "")
-		if code, _, errOut := u.site.execute(u.endpoints, strings.Fields("backup restore prod --to-prefix z/ --rate 100 --timeout 10s")...); code == 0 ||
+		if code, _, errOut := u.site.execute(u.endpoints, strings.Fields("backup restore prod --to-prefix z/ --rate 100B --timeout 10s")...); code == 0 ||
 			!strings.Contains(errOut, "backup abandon") {
 			t.Fatalf("the restore has ended with %d: %s", code, errOut)
 		}
