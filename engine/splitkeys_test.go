@@ -134,6 +134,7 @@ func TestALargeRangeIsDividedByItsTablesWithoutAScan(t *testing.T) {
 	}
 	rng.Shuffle(len(keys), func(i, k int) { keys[i], keys[k] = keys[k], keys[i] })
 	rows := fillRange(t, e, rng, keys, func() int { return 220 }) // in the tables themselves
+	settleTables(t, e)                                            // each level adds to the uncertainty of an estimate
 	for _, parts := range []int{2, 3, 7} {
 		d, err := e.SplitKeys(context.Background(), base.UserStart(), base.UserEnd(), SplitOptions{Parts: parts})
 		if err != nil || d.Scanned {

@@ -9,14 +9,25 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// clockPeers returns the nodes whose clocks count for this node's time: those that share a shard with it. If they are too few to
-// outvote it, the nodes of the meta shard count too. So a node knows the time before it gets its first replica.
+// maxClockPeers bounds the connections that the surveys of clocks keep open. That many peers outvote two wrong clocks.
+const maxClockPeers = 4
+
+// clockPeers returns the nodes whose clocks count for this node's time. They share a shard with it, and those that are up come
+// first. If they are too few to outvote it, the nodes of the meta shard count too. So a node knows the time before it gets its first
+// replica.
 func (m *member) clockPeers() []base.StoreID {
-	peers := m.store.PeerStores()
-	if len(peers) >= 2 {
-		return peers
+	var up, down []base.StoreID
+	for _, id := range m.store.PeerStores() {
+		if s := m.liveness.Held(id); s != nil && s.Until > m.clock.Boot() {
+			up = append(up, id)
+		} else {
+			down = append(down, id)
+		}
 	}
-	peers = slices.Clone(peers)
+	peers := append(up, down...)
+	if len(peers) >= 2 {
+		return peers[:min(len(peers), maxClockPeers)]
+	}
 	for _, r := range m.meta.Desc().Replicas {
 		if r.Store != m.self && !slices.Contains(peers, r.Store) {
 			peers = append(peers, r.Store)

@@ -74,16 +74,16 @@ func TestAnUnfinishedRestoreIsShownUntilItIsAbandoned(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
 		u := newBackupUser(t, func(cfg *node.Config) { cfg.Settings.Backup.Dir = dir })
-		u.run("put a", 0, "", strings.Repeat("x", 10_000))
+		u.run("put a", 0, "", strings.Repeat("x", 100_000))
 		u.run("backup create prod", 0, "")
-		if code, _, errOut := u.site.execute(u.endpoints, strings.Fields("backup restore prod --to-prefix z/ --rate 100B --timeout 10s")...); code == 0 ||
+		if code, _, errOut := u.site.execute(u.endpoints, strings.Fields("backup restore prod --to-prefix z/ --rate 1KiB --timeout 10s")...); code == 0 ||
 			!strings.Contains(errOut, "backup abandon") {
 			t.Fatalf("the restore has ended with %d: %s", code, errOut)
 		}
 		time.Sleep(5 * time.Second) // the node learns that the command has ended
 		u.run("get z/a", cli.ExitUsage, "restore of these keys is not finished")
 		u.run("backup status", 0, "(?s)stopped; clients cannot use.*to finish it.*shardctl backup abandon")
-		u.run("health", cli.ExitUnhealthy, "restore of backup .* has stopped.*shardctl backup abandon")
+		u.run("health", cli.ExitUnhealthy, "(?s)restore of backup .* has stopped.*backup abandon")
 		u.run("backup abandon", cli.ExitUsage, "--yes")
 		u.run("backup abandon 0badc0de --yes", cli.ExitNotFound, "no unfinished restore")
 		u.run("backup abandon --yes", 0, "deleted its rows")

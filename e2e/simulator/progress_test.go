@@ -136,7 +136,10 @@ func (c *cluster) checkEveryKeyIsServed(db *client.DB) {
 		}
 		for _, s := range shards[1:] {
 			key := unusedKey(s)
-			if err := db.All().Delete(ctx, key); err != nil {
+			switch err := db.All().Delete(ctx, key); {
+			case isGuardedByPasswords(err): // the workload of that keyspace checks its shards
+				continue
+			case err != nil:
 				return fmt.Errorf("s%d: %w", s.GetShardId(), err)
 			}
 			if _, err := db.All().Get(ctx, key); !errors.Is(err, client.ErrNotFound) {

@@ -54,6 +54,11 @@ func unusedKey(s *pb.ShardInfo) []byte {
 	return slices.Concat(s.GetStart()[len(base.UserStart()):], []byte{0})
 }
 
+// isGuardedByPasswords reports whether a request was refused because its key belongs to a keyspace with authentication.
+func isGuardedByPasswords(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "has authentication enabled") // after a lost first attempt, it is no ErrDenied
+}
+
 // putToAll sends a put to each shard of user keys. The puts have a false condition, so they take the whole path of a write, but leave
 // the rows of the workloads alone.
 func putToAll(db *client.DB, shards []*pb.ShardInfo, limit time.Duration) error {
@@ -65,9 +70,8 @@ func putValueToAll(db *client.DB, shards []*pb.ShardInfo, value []byte, limit ti
 	defer cancel()
 	return errors.Join(ctxutil.Gather(shards[1:], func(s *pb.ShardInfo) error {
 		_, err := db.All().CompareAndSwap(ctx, unusedKey(s), math.MaxInt64, value)
-		hasPasswords := errors.Is(err, client.ErrDenied) && strings.Contains(err.Error(), "has authentication enabled")
 		isRestoring := errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), wire.RestoringText)
-		if !errors.Is(err, client.ErrConflict) && !hasPasswords && !isRestoring {
+		if !errors.Is(err, client.ErrConflict) && !isGuardedByPasswords(err) && !isRestoring {
 			return fmt.Errorf("a put to s%d: %v", s.GetShardId(), err)
 		}
 		return nil

@@ -86,7 +86,6 @@ type op struct {
 	version  int      // Resolve, where 0 aborts; Batch with an intent
 	result   result   // Settle
 	hold     int      // Hold, Release
-	view     *state   // Release: stands for the held index
 	patience int      // Prepare
 
 	// For the oracle. The protocol decides nothing by them.
