@@ -33,6 +33,9 @@ import (
 // the fourth one, which has users.
 const keyspaceName, limitedName, locksName, tenantsName = "simulated", "limited", "waiters", "tenants"
 
+// restoredName is the keyspace into which the tenants are restored at the end.
+const restoredName = "restored"
+
 // hasKeyspace reports whether a seed runs keyspaces beside the other workloads.
 func hasKeyspace(seed int64) bool { return seed%3 == 1 }
 
@@ -159,9 +162,13 @@ func (s *simulation) splitKeyspaces(d dice) {
 // byHostName returns a function that connects to a keyspace at a random node whose port is not bound.
 func (k *keyspace) byHostName(name string) func(*rand.Rand) grpc.ClientConnInterface {
 	return func(rnd *rand.Rand) grpc.ClientConnInterface {
-		unbound := slices.DeleteFunc(k.cluster.all(), func(m *member) bool { return m.boundTo != "" })
-		return k.connectTo(dice{rnd}, pick(dice{rnd}, unbound...), name)
+		return k.connectTo(dice{rnd}, pick(dice{rnd}, k.unbound()...), name)
 	}
+}
+
+// unbound returns the nodes whose etcd ports serve all keyspaces.
+func (k *keyspace) unbound() []*member {
+	return slices.DeleteFunc(k.cluster.all(), func(m *member) bool { return m.boundTo != "" })
 }
 
 // connect returns a connection from one of the clients' hosts to the main keyspace at a node.
@@ -248,6 +255,9 @@ func (s *simulation) finishKeyspace() {
 	s.await("each idle keyspace has only its sequencer", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(4) })
 	s.checkSalvage(keyspaceContent{keyspaceName, live, k.Revision()}, keyspaceContent{limitedName, limitedKeys, limitedRevision})
 	s.checkUsersAreRestored()
+	for _, name := range []string{keyspaceName, limitedName, locksName, tenantsName, restoredName} {
+		k.disableAuthentication(name)
+	}
 	s.await("the keyspaces are deleted", servedWithin, func(ctx context.Context) error {
 		all, err := s.admin.ListKeyspaces(ctx)
 		for _, info := range all {
@@ -265,9 +275,26 @@ func (s *simulation) finishKeyspace() {
 	s.timeline.Logf("the keyspace has left nothing behind")
 }
 
+// disableAuthentication lets the simulator, which has no identity at the main port, read the rows of a keyspace and delete it.
+func (k *keyspace) disableAuthentication(name string) {
+	k.cluster.await("keyspace "+name+" needs no password", servedWithin, func(ctx context.Context) error {
+		conn := dialEtcd(k.hosts[0], k.unbound()[0].etcdAddr, name, workload.WithPassword()...)
+		_, err := etcdpb.NewAuthClient(conn).AuthDisable(ctx, &etcdpb.AuthDisableRequest{})
+		return errors.Join(err, conn.Close())
+	})
+}
+
+func (k *keyspace) enableAuthentication(name string) {
+	k.cluster.await("keyspace "+name+" needs a password again", servedWithin, func(ctx context.Context) error {
+		conn := dialEtcd(k.hosts[0], k.unbound()[0].etcdAddr, name, workload.WithPassword()...)
+		_, err := etcdpb.NewAuthClient(conn).AuthEnable(ctx, &etcdpb.AuthEnableRequest{})
+		return errors.Join(err, conn.Close())
+	})
+}
+
 // checkUsersAreRestored backs the keyspace of the tenants up, and restores it under another name.
 func (s *simulation) checkUsersAreRestored() {
-	const url, copyName = "s3://" + s3test.Bucket + "/tenants", "restored"
+	const url = "s3://" + s3test.Bucket + "/tenants"
 	prefix := base.KeyspacePrefix(tenantsName)
 	ctx, cancel := context.WithTimeout(context.Background(), backupWithin)
 	defer cancel()
@@ -275,9 +302,9 @@ func (s *simulation) checkUsersAreRestored() {
 	s.must("back up the tenants", err)
 	_, err = s.admin.WaitBackup(ctx, job.GetId(), nil)
 	s.must("wait for the backup of the tenants", err)
-	_, err = s.admin.Restore(ctx, &pb.RestoreRequest{Url: url, Prefix: prefix, ToPrefix: base.KeyspacePrefix(copyName), OnlyKeyspaces: true}, nil)
+	_, err = s.admin.Restore(ctx, &pb.RestoreRequest{Url: url, Prefix: prefix, ToPrefix: base.KeyspacePrefix(restoredName), OnlyKeyspaces: true}, nil)
 	s.must("restore the tenants", err)
-	s.keyspace.tenants.CheckCopy(s.keyspace.byHostName(copyName))
+	s.keyspace.tenants.CheckCopy(s.keyspace.byHostName(restoredName))
 	s.keyspace.disconnect()
 	s.must("the restored tenants", nil)
 }
@@ -307,6 +334,8 @@ func (s *simulation) checkOnlyLiveRowsRemain(live []*etcdpb.KeyValue) {
 	wantRows, wantBytes := map[string]int{"c": len(live), "v": len(live), "x": 1, "y": 1, "z": 1}, int64(0)
 	if s.keyspace.passwords != nil {
 		wantRows["u"] = 1
+		s.keyspace.disableAuthentication(keyspaceName)
+		defer s.keyspace.enableAuthentication(keyspaceName)
 	}
 	for _, kv := range live {
 		wantBytes += int64(len(kv.Key) + len(kv.Value) + overhead)
@@ -332,7 +361,7 @@ func checkKeyspaceGoroutines(sequencers int) error {
 	for _, stack := range goroutineStacks() {
 		has := func(function string) bool { return strings.Contains(stack, "."+function) }
 		switch frames, _, _ := strings.Cut(stack, "\ncreated by "); {
-		case !strings.Contains(frames, "/node/internal/keyspace"), has("(*Manager).Tidy("):
+		case !strings.Contains(frames, "github.com/shardd/shardd/keyspace"), has("(*Manager).Tidy("):
 		case has("(*Indexer).Run("):
 			indexers++
 		case has("(*sequencer).run("):
