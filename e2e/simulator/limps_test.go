@@ -191,7 +191,7 @@ func (c *cluster) readThrough(ctx context.Context, m *member, shards []*pb.Shard
 	defer conn.Close()
 	return errors.Join(ctxutil.Gather(shards[1:], func(s *pb.ShardInfo) error {
 		_, err := pb.NewKVServiceClient(conn).Get(ctx, &pb.GetRequest{Key: unusedKey(s)})
-		if status.Code(err) == codes.NotFound {
+		if code := status.Code(err); code == codes.NotFound || code == codes.PermissionDenied { // a keyspace may need a password
 			return nil
 		}
 		return err
