@@ -292,7 +292,7 @@ func (m *member) wireDriver() {
 func (m *member) newBootstrapper() *membership.Bootstrapper {
 	n := m.n
 	return membership.NewBootstrapper(membership.BootstrapperConfig{
-		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions,
+		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions, ReportNow: m.reportNow,
 		PollInterval: n.cfg.Settings.ReportInterval, ClusterStatus: m.admin.ClusterStatus,
 		CrashPoint: n.crashPoint, Logger: m.log,
 	})

@@ -37,6 +37,8 @@ type BootstrapperConfig struct {
 	Store    replicaCreator
 	Engine   *engine.Engine
 	Versions *LocalVersions
+	// ReportNow wakes the node's reporter.
+	ReportNow cluster.Wakeup
 	// PollInterval is how often a node without a replica of the meta shard checks whether it has received one.
 	PollInterval time.Duration
 
@@ -304,6 +306,7 @@ func (b *Bootstrapper) create(descs []*base.Descriptor) error {
 		})
 	}
 	wg.Wait()
+	b.cfg.ReportNow.Poke() // or the driver's first round would take the node for empty, and move replicas to it
 	return errors.Join(errs...)
 }
 
