@@ -137,6 +137,10 @@ func (c *etcdClient) stream(watches []*etcdWatch, done func() bool, drive func(c
 		if err != nil {
 			return c.watchEnded(err)
 		}
+		// A jump of the clock can expire a token right after the login. Like etcd's client, the caller opens another stream.
+		if resp.Canceled && resp.CancelReason == etcdpb.ErrInvalidAuthToken.Error() {
+			return etcdpb.ErrInvalidAuthToken
+		}
 		for i, w := range watches {
 			// The answer to a progress request is for all watches that have been created.
 			if resp.WatchId == w.request.WatchId || resp.WatchId < 0 && (resp.Canceled || len(records[i].Responses) > 0) {
