@@ -32,7 +32,8 @@ type inodes struct {
 }
 
 func (i inodes) next(free, total uint64) inodes {
-	i.free, i.low, i.counted = free, min(mostLowInodes, total/inodesPerLow), i.counted || free > 0
+	i.free, i.counted = free, i.counted || free > 0
+	i.low = max(min(mostLowInodes, total/inodesPerLow), lowPerCriticalInodes) // so none at all is always critical
 	if i.counted {
 		i.level = levelOf(i.level, free, i.low, i.low/lowPerCriticalInodes)
 	}
