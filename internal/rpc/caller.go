@@ -130,6 +130,11 @@ func (c *Caller) judge(addr string, want, got Identity) error {
 		c.cluster.CompareAndSwap(nil, &got.Cluster)
 		want.Cluster = c.Cluster() // another answer may have been faster
 	}
+	return c.compare(addr, want, got)
+}
+
+// compare returns a MisdirectedError unless got is who is meant.
+func (c *Caller) compare(addr string, want, got Identity) error {
 	if Matches(want, got) {
 		return nil
 	}
@@ -173,9 +178,12 @@ func (n *namedConn) check(want Identity, header metadata.MD) error {
 	return n.caller.judge(n.cc.addr, want, got)
 }
 
-// only has a call or stream go to no other node than the one that is meant, as far as certificates tell.
+// only has a call or stream go to no other node than the one that is meant, as far as certificates tell. A certificate does
+// not choose the caller's cluster: an empty node has one too, and would then refuse an Init that names the cluster.
 func (n *namedConn) only(want Identity) grpc.CallOption {
-	return OnlyTo(want.Node, func(got Identity) error { return n.caller.judge(n.cc.addr, want, got) })
+	return OnlyTo(want.Node, func(got Identity) error {
+		return n.caller.compare(n.cc.addr, Identity{Cluster: n.caller.Cluster(), Node: want.Node}, got)
+	})
 }
 
 // NewStream implements grpc.ClientConnInterface. The stream checks who answers with the first message that it receives.
