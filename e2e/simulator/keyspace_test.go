@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
@@ -336,6 +337,12 @@ func (s *simulation) checkOnlyLiveRowsRemain(live []*etcdpb.KeyValue) {
 		wantRows["u"] = 1
 		s.keyspace.disableAuthentication(keyspaceName)
 		defer s.keyspace.enableAuthentication(keyspaceName)
+		s.await("the change of the users has left the log", servedWithin, func(ctx context.Context) error {
+			for row, err := range s.db.Prefix(slices.Concat(s.keyspace.prefix, []byte("yl"))).Scan(ctx, client.KeysOnly()) {
+				return cmp.Or(err, fmt.Errorf("the log still has the row %q", row.Key))
+			}
+			return nil
+		})
 	}
 	for _, kv := range live {
 		wantBytes += int64(len(kv.Key) + len(kv.Value) + overhead)
