@@ -25,8 +25,11 @@ func (m *member) clockPeers() []base.StoreID {
 		}
 	}
 	peers := append(up, down...)
+	if len(up) > 0 { // with leases off, the node does not know who is up, and must ask all
+		peers = peers[:min(len(peers), maxClockPeers)]
+	}
 	if len(peers) >= 2 {
-		return peers[:min(len(peers), maxClockPeers)]
+		return peers
 	}
 	for _, r := range m.meta.Desc().Replicas {
 		if r.Store != m.self && !slices.Contains(peers, r.Store) {
