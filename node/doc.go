@@ -57,7 +57,7 @@
 //	jobs        the planner's view, the rules, the shard index, the job runner and the roster of nodes
 //	membership  the access document, upgrades and recovery
 //	driver      the receiver of reports, the recorder of events and the placement driver
-//	the rest    the reporter, keyspaces, AdminService, restores, the bootstrapper and InternalService
+//	the rest    the reporter, keyspaces, AdminService, the account watcher, restores, the bootstrapper and InternalService
 //
 // A part that has to wake a later loop gets that loop's cluster.Wakeup. In three places the calls themselves form a cycle:
 //

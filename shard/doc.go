@@ -55,7 +55,7 @@
 //
 //	upkeep_compact, upkeep_catchup        Raft log truncation; followers that lag
 //	upkeep_expiry                         removal of expired rows                               sweeper
-//	upkeep_requests                       removal of old request records                        rotator
+//	upkeep_requests                       removal of old request records
 //	upkeep_space                          full disks, here and on other stores                  space
 //
 //	report_status                         the status of replicas, and what has changed          changes

@@ -182,7 +182,7 @@ func (n *namedConn) check(want Identity, header metadata.MD) error {
 // not choose the caller's cluster: an empty node has one too, and would then refuse an Init that names the cluster.
 func (n *namedConn) only(want Identity) grpc.CallOption {
 	return OnlyTo(want.Node, func(got Identity) error {
-		return n.caller.compare(n.cc.addr, Identity{Cluster: n.caller.Cluster(), Node: want.Node}, got)
+		return n.caller.compare(n.cc.addr, Identity{Cluster: cmp.Or(n.caller.Cluster(), got.Cluster), Node: want.Node}, got)
 	})
 }
 
