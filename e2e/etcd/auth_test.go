@@ -364,11 +364,14 @@ func compareRandomUsers(p *pair, steps int, split bool) {
 	p.addUser("root", "root")
 	p.addUser("ann", "r")
 	p.addUser("bob", "r", "r/")
-	u.enable()
-	for step := range steps {
-		if split && step == steps/3 {
-			p.split(3)
+	if split { // the passwords will hide the rows
+		for range steps / 10 {
+			p.randomStep()
 		}
+		p.split(3)
+	}
+	u.enable()
+	for range steps {
 		u.step()
 	}
 	p.finish()
