@@ -22,8 +22,8 @@ type Transaction struct{ *Txn }
 // Begin starts a transaction over any keys; see Range.Begin.
 func (db *DB) Begin(ctx context.Context) (*Transaction, error) { return db.All().Begin(ctx) }
 
-// Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes one
-// round trip. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
+// Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes two
+// round trips. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
 //
 // A caller that may read only a part of the Range gets its version with its first read instead.
 func (r *Range) Begin(ctx context.Context) (*Transaction, error) {
@@ -67,10 +67,12 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 	switch {
 	case r.db.closed.Load():
 		err = ErrClosed
-	case version == 0:
-		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, false)
-	default:
+	case version != 0:
 		s.past, err = r.db.router.OpenPastAt(tx.ctx, s.spans, version)
+	case tx.writable:
+		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.ConfirmablePast)
+	default:
+		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.AnyPast)
 	}
 	if err != nil {
 		return opError(op, r.lo, err)
@@ -85,7 +87,7 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 // for Update.
 //
 // Without writes, Commit confirms that the reads are strictly serializable. That can fail only if the transaction has seen a write that
-// may have been made while Begin ran, and if its reads or concurrent writes span several shards. A reader that is content with Read's
+// may have been in flight while Begin ran, and if its reads or concurrent writes span several shards. A reader that is content with Read's
 // guarantee calls Rollback.
 func (t *Transaction) Commit(ctx context.Context) (err error) {
 	const op = "commit"

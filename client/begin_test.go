@@ -189,9 +189,16 @@ func TestAConflictShowsOnlyAtTheCommit(t *testing.T) {
 	})
 }
 
+// stopThirdNode keeps Begin from raising the floors of the nodes, so that the one with the slower clock writes into a transaction's past.
+func stopThirdNode(t *testing.T, c *clienttest.Cluster) {
+	c.Nodes()[2].Stop(t)
+	time.Sleep(10 * time.Second) // versions follow the clocks again
+}
+
 func TestAReadOnlyCommitRefusesALaterWriteWithoutAnEarlierOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, db := startSkewed(t, maxSkew)
+		c, db := startSkewed(t, maxSkew)
+		stopThirdNode(t, c)
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("old")))(t)
 		tx := succeeds(db.Begin(t.Context()))(t)
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("earlier")))(t)

@@ -103,11 +103,44 @@ func TestRollbackEndsTheReadsOfOtherGoroutines(t *testing.T) {
 	})
 }
 
+// The first write is proposed before the transaction begins, and takes effect after the second.
+func TestACommitWithoutWritesRefusesAWriteThatWasOvertaken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startSkewed(t, 0)
+		all, ctx, nodes := db.All(), t.Context(), c.Nodes()
+		time.Sleep(10 * time.Second) // versions follow the clocks again
+		succeeds(all.Put(ctx, lowKey(), []byte("old")))(t)
+		succeeds(all.Put(ctx, highKey(), []byte("old")))(t)
+		time.Sleep(time.Second)
+		succeeds(all.Get(ctx, lowKey()))(t)
+
+		c.CutOneWay(nodes[0], nodes[1])
+		c.CutOneWay(nodes[0], nodes[2])
+		var first sync.WaitGroup
+		first.Go(func() { succeeds(all.Put(ctx, lowKey(), []byte("first")))(t) })
+		time.Sleep(20 * time.Millisecond)
+		tx := succeeds(db.Begin(ctx))(t)
+		succeeds(all.Put(ctx, highKey(), []byte("second")))(t)
+		missed := succeeds(all.Get(ctx, lowKey()))(t)
+		c.Heal()
+		first.Wait()
+
+		low, high := succeeds(tx.Get(lowKey()))(t), succeeds(tx.Get(highKey()))(t)
+		if got := fmt.Sprintf("%s %s %s", missed.Bytes, low.Bytes, high.Bytes); got != "old first old" {
+			t.Fatalf("the get and the transaction have seen: %s", got)
+		}
+		if err := tx.Commit(ctx); !errors.Is(err, client.ErrConflict) {
+			t.Errorf("%v, want a conflict", err)
+		}
+	})
+}
+
 // A batch is acknowledged before its shards learn its version. So even in one shard, a later write can get a lower version.
 func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
 	for _, scans := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			c, db := startSkewed(t, -maxSkew)
+			stopThirdNode(t, c)
 			other := []byte("y")
 			succeeds(db.All().Put(t.Context(), other, []byte("old")))(t)
 			succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t)

@@ -34,25 +34,40 @@ type Past struct {
 	borrowed bool // see wire.Renewal.Borrowed
 
 	began   time.Time    // when OpenPast was called
-	earlier uint64       // no write up to this version follows one that the state lacks; 0 unless all nodes have responded
+	earlier uint64       // no write up to this version follows one that the state lacks; may be 0
 	due     uint64       // see State.Due
 	ceiling uint64       // the lowest of all nodes, if all have responded
+	visible uint64       // the lowest wire.NodeTime.Visible, likewise
 	missing base.StoreID // the one node that has given no timestamp, or 0
 	standby bool         // the version is chosen for a standby
 	silent  wire.Spans   // whose shards have not responded to a probe
 }
 
-// OpenPast finds a version that includes every write of some spans that was acknowledged before the call (T12). If exact is true, it
-// accepts only an Exact state, which the spans can have if they lie in one shard. It fails with ErrUnsettled or an *Error. The
-// caller should Close the result.
-func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, exact bool) (*Past, error) {
+// PastKind says what the caller of OpenPast needs of the state.
+type PastKind uint8
+
+const (
+	// AnyPast takes one round trip.
+	AnyPast PastKind = iota
+	// ConfirmablePast takes a second one, so that Tracker.Confirm seldom has to repeat the reads.
+	ConfirmablePast
+	// ExactPast accepts only an Exact state, which the spans can have if they lie in one shard.
+	ExactPast
+)
+
+// OpenPast finds a version that includes every write of some spans that was acknowledged before the call (T12). It fails with
+// ErrUnsettled or an *Error. The caller should Close the result.
+func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, kind PastKind) (*Past, error) {
 	p := &Past{r: r, began: time.Now()}
-	nodes, err := p.findVersion(ctx, spans, exact)
+	nodes, err := p.findVersion(ctx, spans, kind == ExactPast)
 	if err != nil {
 		return nil, err
 	}
-	if !exact {
-		p.align(ctx, nodes)
+	if kind != ExactPast {
+		p.followTime()
+	}
+	if kind == ConfirmablePast {
+		p.findEarlier(ctx, nodes)
 	}
 	if err := p.avoidStep(ctx, spans); err != nil {
 		return nil, err

@@ -80,7 +80,7 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID, op wire.Op, s
 	}
 	silence := time.NewTimer(patience)
 	defer silence.Stop()
-	all := wire.NodeTime{Wall: math.MaxUint64, Ceiling: math.MaxUint64}
+	all := wire.NodeTime{Ceiling: math.MaxUint64, Visible: math.MaxUint64}
 	for pending > 0 {
 		var res response
 		select {
@@ -106,10 +106,10 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID, op wire.Op, s
 		if t.Trusted > all.Trusted {
 			all.Trusted, p.when.issuer = t.Trusted, uint32(res.node)
 		}
-		p.Version, all.Wall, all.LastPeer = max(p.Version, t.Logged), min(all.Wall, t.Wall), max(all.LastPeer, t.LastPeer)
+		p.Version, all.LastPeer = max(p.Version, t.Logged), max(all.LastPeer, t.LastPeer)
 		p.noteDue(t.Wall)
 		p.noteStandby(&res.answer)
-		all.Ceiling = min(all.Ceiling, t.Ceiling)
+		all.Ceiling, all.Visible = min(all.Ceiling, t.Ceiling), min(all.Visible, t.Visible)
 		missing = slices.DeleteFunc(missing, func(n base.StoreID) bool { return n == res.node })
 		if 2*len(missing) <= len(nodes) {
 			silence.Reset(silenceGrace + 2*time.Since(began))
@@ -121,47 +121,47 @@ func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID, op wire.Op, s
 	case len(missing) == 1:
 		p.missing = missing[0]
 	default:
-		p.ceiling = all.Ceiling
-		p.earlier = all.Wall - min(all.Wall, uint64(time.Since(began).Milliseconds()+1)*(wire.StampSecond/1000))
+		p.ceiling, p.visible = all.Ceiling, all.Visible
 	}
 	return true
 }
 
-// align fits the version of a transaction to the nodes' clocks. The versions of scans are never shown, and need none of this.
-//
-// A version that is behind the clocks moves up to their last whole second. It thus follows time, but lets an idle shard without a ceiling
-// log at most one entry a second.
-//
-// A version far ahead of the clocks, as after an election or a jump of most clocks, only counts writes. A node that has counted fewer would
-// write into the transaction's past, and Tracker.Confirm could not tell such writes from old ones by their time. So a second round raises
-// the floors of all nodes to the version, or to their lowest ceiling. A write up to that was then proposed before the round ended, and a
-// third round finds a version that includes all writes acknowledged before.
-func (p *Past) align(ctx context.Context, nodes []base.StoreID) {
-	const precision = wire.StampSecond / 10 // by which clocks may differ and still agree
+// followTime moves a version that is behind the nodes' clocks up to their last whole second. An idle shard without a ceiling then logs at
+// most one entry a second. The versions of scans are never shown, and need none of this.
+func (p *Past) followTime() {
 	if second := p.due - p.due%wire.StampSecond; p.Version < second {
 		p.Version = second - 1
-		return
 	}
-	if allResponded := p.earlier != 0; !allResponded || p.Version <= p.due+precision {
-		return
-	}
-	raise := func(version uint64) (round Past, ok bool) {
+}
+
+// findEarlier tells Tracker.Confirm which writes have happened before every write that the state lacks (T23).
+//
+// Suppose that the state has a write W that is still in flight, and lacks a write X in another shard. X is acknowledged, and a third client
+// then misses W. So X has happened before W, although its version is higher. That cannot be if reads already saw W when X was proposed.
+// The first round has shown up to which version reads see all writes. So the version comes from a further round, after which every
+// write that it lacks is proposed.
+//
+// A version far ahead of the clocks, as after an election or a jump of most clocks, only counts writes. A node that has counted fewer
+// would vouch for none of the recent ones. So a round between the two raises the floors of all nodes.
+func (p *Past) findEarlier(ctx context.Context, nodes []base.StoreID) {
+	const precision = wire.StampSecond / 10 // by which clocks may differ and still agree
+	raise := func(version uint64) (round Past) {
 		round.r = p.r
 		op := wire.Renewal{Reader: rand.Uint64() | 1, Version: version, End: true}.Op() // it keeps no history
-		ok = round.askNodes(ctx, nodes, op, nil)
-		return round, ok && round.missing == 0
+		round.askNodes(ctx, nodes, op, nil)
+		return round
 	}
-	// A floor counts only up to the ceiling, which outlasts a restart. Above it, a node may not trust the version, and then raises nothing.
-	floor := min(p.Version, p.ceiling)
-	if _, ok := raise(floor); !ok {
+	visible := p.visible
+	if visible != 0 && p.Version > p.due+precision {
+		visible = raise(min(p.Version, p.ceiling)).visible // above its ceiling, a node may not trust the version, and then raises nothing
+	}
+	if visible == 0 {
 		return
 	}
-	next, ok := raise(p.Version)
-	if !ok {
-		return
+	if last := raise(p.Version); last.visible != 0 {
+		p.earlier = visible
+		p.Version, p.when.issuer = max(p.Version, last.Version), last.when.issuer
 	}
-	p.earlier = max(p.earlier, floor)
-	p.Version, p.when.issuer = max(p.Version, next.Version), next.when.issuer
 }
 
 // take raises the version by the response to a probe.

@@ -68,7 +68,7 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s, began := c.cluster, time.Now()
 			s.world = newWorld(0, 1)
-			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), false))(t)
+			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), AnyPast))(t)
 			defer p.Close()
 			if took := time.Since(began); p.Version != c.version || s.asked.Load() != c.asked || s.probes.Load() != c.probes || took > c.most {
 				t.Errorf("%s: version %d from %d nodes and %d probes, after %s", name, p.Version, s.asked.Load(), s.probes.Load(), took)
@@ -118,6 +118,7 @@ func (s *elected) Send(_ context.Context, to base.StoreID, op *wire.Op, done fun
 	if op.At <= t.Trusted {
 		s.floors[to] = max(s.floors[to], op.At)
 	}
+	t.Visible = max(s.wall-1, min(s.floors[to], s.ceiling))
 	done(wire.Answer{Payload: t.Encode()}, nil)
 }
 
@@ -125,7 +126,7 @@ func TestAPastReliesOnlyOnFloorsThatAllNodesHaveRaised(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &elected{wall: 100 * wire.StampSecond, ceiling: 104 * wire.StampSecond, floors: map[base.StoreID]uint64{}}
 		s.world, s.nodes = newWorld(0, 1), 4
-		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), false))(t)
+		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), ConfirmablePast))(t)
 		defer p.Close()
 		for _, node := range s.Members() {
 			if p.earlier != s.ceiling || s.floors[node] < p.earlier {
@@ -135,11 +136,37 @@ func TestAPastReliesOnlyOnFloorsThatAllNodesHaveRaised(t *testing.T) {
 	})
 }
 
+// busy is a cluster whose nodes log a write between any two requests. Node 2 is two writes behind in applying them.
+type busy struct {
+	timestamps
+	logged uint64
+}
+
+func (s *busy) Send(_ context.Context, to base.StoreID, _ *wire.Op, done func(wire.Answer, error)) {
+	s.logged++
+	t := wire.NodeTime{Logged: s.logged, Wall: s.logged, Visible: s.logged}
+	if to == 2 {
+		t.Visible -= 2
+	}
+	done(wire.Answer{Payload: t.Encode()}, nil)
+}
+
+func TestOnlyWritesThatWereVisibleBeforeTheVersionWasChosenCountAsEarlier(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &busy{timestamps{world: newWorld(0, 1), nodes: 3}, 100}
+		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), ConfirmablePast))(t)
+		defer p.Close()
+		if p.earlier != 100 || p.Version != 106 {
+			t.Errorf("writes up to %d count as earlier than the version %d", p.earlier, p.Version)
+		}
+	})
+}
+
 func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &timestamps{world: newWorld(0, 1), nodes: 1000, silentShard: 3}
 		r := New(Config{Directory: s, Sender: s})
-		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), false))(t)
+		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), AnyPast))(t)
 		defer p.Close()
 		if spans := testutil.Result(r.Responding(t.Context(), allKeys()))(t); len(spans) != 1 || spans.Covers(wire.SpanOf(key(1))) {
 			t.Errorf("%q respond", spans)

@@ -197,6 +197,7 @@ func (w *worker) publishLease(r *replica) {
 func (w *worker) beginLeading(r *replica, term uint64, ents []raftpb.Entry) {
 	r.grant.Store(nil)                                // it follows nobody
 	r.isolation.RaiseFloor(w.store.recordedCeiling()) // its vote for itself
+	w.store.locks.shared.NoteBoundary()
 	rw := &r.worker
 	w.queue.cancelElection(r)
 	rw.retries, rw.voteGrace = 0, 0

@@ -475,6 +475,11 @@ func (run *applyRun) applyConf(b *engine.Batch, e *raftpb.Entry) error {
 // proposeConf returns an error.
 func (w *worker) proposeConf(r *replica, c *confContext, done func(*base.Descriptor, error)) error {
 	c.id = w.store.proposals.Add(1)
+	// A node that receives the shard may never hear of the open readers. So the log passes their versions first, and the nodes that give
+	// the shard up can serve them.
+	if s := w.store; s.feeds.log.HasReaders() {
+		r.isolation.RaiseFloor(s.locks.shared.Now() + 1)
+	}
 	var entry isolation.Entry
 	err := r.logFloor(&entry)
 	entry.End()

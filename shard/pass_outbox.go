@@ -86,7 +86,8 @@ func (o *outbox) post(r *replica, m *raftpb.Message) {
 		return
 	}
 	if m.Type == raftpb.MsgVoteResp && !m.Reject {
-		m.Index = w.store.recordedCeiling() // Raft neither sets nor reads this field of a vote
+		// Raft neither sets nor reads this field of a vote. The floor is for a candidate that has lost its own in a restart (T23).
+		m.Index = max(w.store.recordedCeiling(), w.store.locks.shared.Floor())
 	}
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
 	o.add(store, raftwire.RaftMessage{

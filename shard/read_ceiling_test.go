@@ -71,6 +71,21 @@ func TestANewLeadersFloorCoversWhatWasBelowTheCeiling(t *testing.T) {
 	}
 }
 
+func TestANewLeaderKeepsWhatItsVotersHaveToldATransaction(t *testing.T) {
+	c, leader := liveShard(t, nil)
+	version := wire.StampAt(leader.Wall().Add(time.Minute))
+	c.each(func(n *testNode) { n.store.locks.shared.RaiseFloor(version) })
+	next := c.nodes[leader.id%3+1]
+	c.crash(next, 0)
+	c.start(next)
+	if res := c.outcome(c.transfer(leader, 7, next.id)); res.err != nil {
+		t.Fatal(res.err)
+	}
+	if floor := c.leased(7).floorOf(7); floor < version {
+		t.Errorf("the floor is %d, but the other nodes had %d", floor, version)
+	}
+}
+
 func TestAnOnlyVoterStartsAtItsOwnCeiling(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))

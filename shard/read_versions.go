@@ -33,29 +33,35 @@ func (s *Store) timestamp(op *wire.Op) wire.Answer {
 	if peers := s.PeerStores(); len(peers) > 0 {
 		t.LastPeer = slices.Max(peers)
 	}
+	var a wire.Answer
 	shared := &s.locks.shared
-	renewal, renews := wire.RenewalOf(op)
-	if !renews {
+	if renewal, renews := wire.RenewalOf(op); renews {
+		t.Logged = shared.Logged()
+		if renewal.Version <= t.Trusted {
+			s.renew(renewal)
+		}
+	} else {
 		t.Logged = s.feeds.log.Begin(shared.Logged)
 		t.Trusted = max(t.Trusted, t.Logged)
 		shared.RaiseFloor(t.Logged) // from now on, the writes of this store stay out of the reader's past
-		a := wire.Answer{Payload: t.Encode()}
-		if s.IsStandby() {
+		if s.isStandby() {
 			a.Flags = wire.FlagStandby
 		}
-		return a
 	}
-	t.Logged = shared.Logged()
-	switch {
-	case renewal.Version > t.Trusted:
-		return wire.Answer{Payload: t.Encode()}
-	case renewal.Reader == 0:
+	// A restart forgets the floor. The next process writes above its clock, its ceiling, and the floors of those who elect it.
+	t.Visible = shared.Visible(max(max(t.Wall, 1)-1, min(shared.Floor(), t.Ceiling)))
+	a.Payload = t.Encode()
+	return a
+}
+
+// renew keeps the history of a version that the store trusts.
+func (s *Store) renew(renewal wire.Renewal) {
+	if renewal.Reader == 0 {
 		s.feeds.log.Keep(renewal.Version, wire.UnnamedKeeps)
-	default:
+	} else {
 		s.feeds.log.Renew(renewal)
 	}
-	shared.RaiseFloor(renewal.Version)
-	return wire.Answer{Payload: t.Encode()}
+	s.locks.shared.RaiseFloor(renewal.Version)
 }
 
 // probe answers a wire.PastProbe.

@@ -110,22 +110,26 @@ type NodeTime struct {
 	Logged uint64
 	// Trusted is the highest version that the node knows not to come from a client's imagination.
 	Trusted uint64
-	// Wall is the node's clock. The writes that it proposes later get higher versions.
+	// Wall is the node's clock.
 	Wall uint64
 	// LastPeer is the highest id of the nodes that share a shard with this one. It shows a client that its list of members is outdated.
 	LastPeer base.StoreID
 	// Ceiling is a version above which the node writes after a restart. A node of release 0.6 gives none.
 	Ceiling uint64
+	// Visible is a version up to which no later read misses a write that the node proposes, whether before or after the response.
+	// A node of release 0.6 gives none.
+	Visible uint64
 }
 
 // Encode returns the payload.
 func (t NodeTime) Encode() []byte {
-	b := binary.BigEndian.AppendUint64(make([]byte, 0, 40), t.Logged)
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, 48), t.Logged)
 	b = binary.BigEndian.AppendUint64(b, t.Trusted)
 	b = binary.BigEndian.AppendUint64(b, t.Wall)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.LastPeer))
-	if t.Ceiling != 0 {
+	if t.Ceiling != 0 || t.Visible != 0 {
 		b = binary.BigEndian.AppendUint64(b, t.Ceiling)
+		b = binary.BigEndian.AppendUint64(b, t.Visible)
 	}
 	return b
 }
@@ -135,7 +139,7 @@ func NodeTimeOf(a *Answer) (_ NodeTime, ok bool) {
 	in := Reader{Rest: a.Payload}
 	t := NodeTime{Logged: in.Fixed(8), Trusted: in.Fixed(8), Wall: in.Fixed(8), LastPeer: base.StoreID(in.Fixed(8))}
 	if len(in.Rest) > 0 {
-		t.Ceiling = in.Fixed(8)
+		t.Ceiling, t.Visible = in.Fixed(8), in.Fixed(8)
 	}
 	return t, a.Code == OK && in.Err == nil
 }

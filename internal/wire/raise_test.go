@@ -122,7 +122,7 @@ func TestTouchesFindsTheKeysThatOperationsMayChange(t *testing.T) {
 func TestANodeTimeNeedsAllItsBytesAndNoRefusal(t *testing.T) {
 	b := sampleTime.Encode()
 	withCeiling := sampleTime
-	withCeiling.Ceiling = 0x51
+	withCeiling.Ceiling, withCeiling.Visible = 0x51, 0x52
 	for want, payload := range map[NodeTime][]byte{sampleTime: b, withCeiling: append(withCeiling.Encode(), "of a later release"...)} {
 		if got, ok := NodeTimeOf(&Answer{Payload: payload}); !ok || got != want {
 			t.Errorf("decoded %+v, %t", got, ok)

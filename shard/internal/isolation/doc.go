@@ -27,5 +27,5 @@
 // If step 4 or 5 meets a lock, the transaction uses two-phase commit instead. Its Prepares pass [Shard.Write], and their locks reach
 // readers through [Shard.Announce] and [Shard.Publish].
 //
-// The lock order is queue.mu, resolveQueue.mu, Shard.mu, and then whatever the methods of Replica lock.
+// The lock order is queue.mu, resolveQueue.mu, Shard.mu, and then Store.mu or whatever the methods of Replica lock.
 package isolation

@@ -1,6 +1,7 @@
 package isolation
 
 import (
+	"slices"
 	"sync/atomic"
 
 	"github.com/shardd/shardd/internal/wire"
@@ -36,6 +37,43 @@ func (s *Store) NoteEntry(data []byte) {
 // It keeps a shard whose clock is behind from writing into the past of a reader that has not come to it yet.
 func (s *Store) RaiseFloor(version uint64) { raise(&s.floor, version) }
 
+// Visible raises the floor to a version. It returns the highest version up to that, such that no read that begins later misses a write
+// which this process has given such a version (T23).
+//
+// An entry in flight is the only write that reads can miss. They wait for intents and prepared participants. An entry whose leadership
+// has ended is either lost, or applied before the next leader serves a read.
+func (s *Store) Visible(version uint64) uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.RaiseFloor(version)
+	for _, e := range s.mu.inFlight {
+		version = min(version, e.low-1)
+	}
+	return version
+}
+
+// Floor returns the highest version that RaiseFloor was given.
+func (s *Store) Floor() uint64 { return s.floor.Load() }
+
+// start lists an entry with operations. It returns the floor of that entry, which is at least the given one.
+func (s *Store) start(e *Entry, wall, floor uint64) uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	floor = max(floor, s.floor.Load())
+	e.low, e.place = max(wall, floor+1), len(s.mu.inFlight)
+	s.mu.inFlight = append(s.mu.inFlight, e)
+	return floor
+}
+
+func (s *Store) end(e *Entry) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	last := len(s.mu.inFlight) - 1
+	moved := s.mu.inFlight[last]
+	s.mu.inFlight[e.place], moved.place = moved, e.place
+	s.mu.inFlight = slices.Delete(s.mu.inFlight, last, last+1)
+}
+
 // Now returns the highest version that the store knows, and at least its wall clock.
 func (s *Store) Now() uint64 {
 	return max(s.logged.Load(), s.floor.Load(), wire.StampAt(s.Clock.Wall()))
@@ -60,6 +98,7 @@ type Entry struct {
 	shard      *Shard
 	low        uint64 // at most its lowest version
 	prev, next *Entry
+	place      int // in the list of the Store, whose lock guards it
 }
 
 // Propose puts an entry in flight, whose Stamp is wall. If ok is true, the entry must begin with a wire.RaiseOp of the other results.
@@ -70,9 +109,8 @@ func (s *Shard) Propose(e *Entry, wall uint64) (floor, openIntent uint64, ok boo
 	defer s.mu.Unlock()
 	floor = s.floor
 	if e.Ops != nil {
-		floor = max(floor, store.floor.Load())
-	}
-	if !e.Boundary {
+		floor = store.start(e, wall, floor)
+	} else if !e.Boundary {
 		e.low = max(wall, floor+1)
 	}
 	e.shard, e.next = s, s.inFlight
@@ -105,6 +143,9 @@ func (e *Entry) End() {
 		e.prev.next = e.next
 	} else {
 		s.inFlight = e.next
+	}
+	if e.Ops != nil {
+		s.replica.Store().end(e)
 	}
 	*e = Entry{}
 }

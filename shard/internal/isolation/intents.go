@@ -59,8 +59,11 @@ func (s *Shard) Intend(keys wire.Footprint, raw []byte, above uint64) *Intent {
 	if !q.insertLocked(&in.place, len(q.mu.list)) {
 		return nil
 	}
+	store.mu.Lock()
+	defer store.mu.Unlock()
 	store.NoteStamp(max(above, s.floor, store.Now()))
 	in.version, in.place.granted = store.logged.Add(1), true
+	l.intended.Store(in.version)
 	l.publishIntents(append(slices.Clip(l.intents.Load().open), in))
 	return in
 }

@@ -101,6 +101,45 @@ func TestAReadWaitsOnlyForTheEntriesThatMayWriteItsKeyUpToItsVersion(t *testing.
 	})
 }
 
+func TestAWriteIsVisibleOnlyOnceItIsPublished(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLeader(t)
+		for ms := range int64(3) {
+			l.clock.wall.Store(100 + ms)
+			l.send(op(wire.OpPut, "a"))
+			l.propose()
+		}
+		for _, want := range []uint64{100*milli - 1, 101*milli - 1, 102*milli - 1} {
+			publish := l.begin()
+			if got := l.store.Visible(200 * milli); got != want {
+				t.Errorf("visible up to %d, want %d", got, want)
+			}
+			publish()
+		}
+		if visible, later := l.store.Visible(200*milli), l.do(op(wire.OpPut, "a")); visible != 200*milli || later <= visible {
+			t.Errorf("visible up to %d, and a later write at %d", visible, later)
+		}
+	})
+}
+
+func TestAnIntentOvertakesTheEntriesInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLeader(t)
+		l.send(op(wire.OpPut, "a"))
+		l.propose()
+		before := l.store.Logged()
+		if !l.Ordered(before) {
+			t.Error("plain writes are out of order")
+		}
+		in := l.intend("b")
+		l.commit(in, "b")
+		l.settle()
+		if l.Ordered(before) || !l.Ordered(in.Version()) {
+			t.Errorf("ordered before the intent: %t; with it: %t", l.Ordered(before), l.Ordered(in.Version()))
+		}
+	})
+}
+
 func TestAReadAboveTheCeilingNeedsOneEntry(t *testing.T) {
 	withLeader(t, func(l *leader) {
 		l.ceiling = 99

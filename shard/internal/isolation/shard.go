@@ -49,7 +49,12 @@ type Store struct {
 
 	logged   atomic.Uint64 // see Logged
 	floor    atomic.Uint64 // of all shards
-	reshaped atomic.Uint64 // Logged at the last split or merge
+	reshaped atomic.Uint64 // Logged at the last NoteBoundary
+
+	mu struct {
+		sync.Mutex          // held from the choice of a write's lowest version until it is in inFlight, or reads wait for it
+		inFlight   []*Entry // of all shards, if they have operations
+	}
 }
 
 // Waiter receives the one response to a request.
@@ -82,6 +87,7 @@ type Shard struct {
 type locks struct {
 	table    atomic.Pointer[lockTable]
 	intents  atomic.Pointer[intentTable] // changed under Shard.mu
+	intended atomic.Uint64               // the version of the latest intent
 	logged   uint64                      // the open intent that the last entry has named; guarded by Shard.mu
 	queue    queue
 	resolves resolveQueue
@@ -149,13 +155,16 @@ func (s *Shard) Announce(parts *apply.Parts) {
 	}
 }
 
-// NoteBoundary must be called before a split or merge is published.
+// NoteBoundary must be called before a split or merge is published, and before a new leader serves a read.
 func (s *Store) NoteBoundary() { raise(&s.reshaped, s.Logged()) }
 
 // Ordered reports whether the writes of the shard up to a version came before those above it in real time. The caller has read at that
-// version. A two-phase commit breaks that order, because it is acknowledged before the shard learns its version. So does a merge, and
-// a split forgets both.
+// version. A two-phase commit breaks that order, because it is acknowledged before the shard learns its version. So does an intent,
+// which takes effect before the entries in flight. A merge does too, and a split or an election forgets all that.
 func (s *Shard) Ordered(version uint64) bool {
+	if l := s.locks.Load(); l != nil && l.intended.Load() > version {
+		return false
+	}
 	t := s.published().newest()
 	return (t == nil || t.stamp <= version) && s.replica.Store().reshaped.Load() <= version
 }
