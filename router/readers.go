@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,14 +18,26 @@ import (
 // How the nodes learn that a reader goes on, and that it has ended (docs/design/reads.md). Failures of these requests
 // are ignored. They show when a read needs the old rows.
 
-// KeepReader sends one renewal of a reader of some spans, and does not wait for the responses. It is for a reader that has no
-// process of its own to renew it, such as the holder of a token.
-func (r *Router) KeepReader(ctx context.Context, spans wire.Spans, renewal wire.Renewal) {
-	var nodes []base.StoreID
-	if n := len(r.members()); n == 0 || n > fewNodes {
-		nodes = r.nodesOf(ctx, spans)
+// KeepersOf returns the nodes to pass to KeepReader for a reader of some spans that begins now. It is nil in a small cluster.
+func (r *Router) KeepersOf(ctx context.Context, spans wire.Spans) []base.StoreID {
+	if n := len(r.members()); n > 0 && n <= fewNodes {
+		return nil
 	}
-	r.sendRenewal(r.keepers(nodes), renewal, func(wire.Answer, error) {})
+	return r.nodesOf(ctx, spans)
+}
+
+// KeepReader sends one renewal of a reader, and does not wait for the responses. It is for a reader that has no process of its own to
+// renew it, such as the holder of a token. nodes is from KeepersOf, and thus sorted. Nodes that are no members are left out.
+func (r *Router) KeepReader(nodes []base.StoreID, renewal wire.Renewal) {
+	if all := r.members(); len(nodes) == 0 {
+		nodes = all
+	} else if len(all) > 0 {
+		nodes = slices.DeleteFunc(slices.Clone(all), func(member base.StoreID) bool {
+			_, listed := slices.BinarySearch(nodes, member)
+			return !listed
+		})
+	}
+	r.sendRenewal(nodes, renewal, func(wire.Answer, error) {})
 }
 
 // keepers returns the nodes that keep a reader of the given ones. In a small cluster these are all, because a shard may move there.

@@ -23,13 +23,19 @@ import (
 // in place of the node, so any node can serve the next read:
 //
 //	u8 stateToken | u8 keeper, plus onStandby | uvarints: reader, version, due, issuer, missing, rows and version of the unconfirmed page |
-//	6 x bytes: span, silent, unconfirmed | u32 CRC-32 of the cluster id and all that
+//	6 x bytes: span, silent, unconfirmed | uvarints: nodes | u32 CRC-32 of the cluster id and all that
 //
 // Like a read token, it proves no right. The nodes refuse a version that lies in the future.
 type readState struct {
 	router.State
 	reader uint64 // under which the nodes keep the history
 	keeper keeper
+	nodes  []base.StoreID // that keep it, also after its shards have moved; see Router.KeepersOf
+}
+
+// name gives a state its reader.
+func (s *readState) name(ctx context.Context, m *Member) {
+	s.reader, s.nodes = rand.Uint64()|1, m.Router.KeepersOf(ctx, wire.Spans{s.Span})
 }
 
 // keeper says what renews and ends a readState.
@@ -55,6 +61,9 @@ func (s *readState) encode(cluster base.ClusterID) []byte {
 	}
 	for _, key := range [][]byte{s.Span.Start, s.Span.End, s.Silent.Start, s.Silent.End, first.Key, first.End} {
 		b = append(binary.AppendUvarint(b, uint64(len(key))), key...)
+	}
+	for _, node := range s.nodes {
+		b = binary.AppendUvarint(b, uint64(node))
 	}
 	return binary.BigEndian.AppendUint32(b, checksumIn(cluster, b))
 }
@@ -83,6 +92,9 @@ func parseState(token []byte) (s readState, ok bool) {
 	s.Issuer, s.Missing, first.Rows, first.Version = uint32(in.Uvarint()), base.StoreID(in.Uvarint()), uint32(in.Uvarint()), in.Uvarint()
 	s.Span, s.Silent = wire.Span{Start: in.Bytes(), End: in.Bytes()}, wire.Span{Start: in.Bytes(), End: in.Bytes()}
 	first.Key, first.End = in.Bytes(), in.Bytes()
+	for len(in.Rest) > 0 && in.Err == nil {
+		s.nodes = append(s.nodes, base.StoreID(in.Uvarint()))
+	}
 	valid := func(keys wire.Span) bool {
 		users := wire.Spans{{Start: base.UserKey(nil), End: base.UserEnd()}}
 		return keys.Contains(keys.Start) && users.Covers(keys) && len(keys.Start) <= base.MaxKeySize+1
@@ -120,7 +132,7 @@ func (k *kvService) stateOf(ctx context.Context, m *Member, o *pb.ReadOptions, s
 // keep has the nodes keep the state for wire.ReaderKeeps, or ends it. Only the flags of r are used.
 func (s *readState) keep(ctx context.Context, m *Member, r wire.Renewal) {
 	r.Reader, r.Version, r.Owner = s.reader, s.Version, ownerOf(ctx)
-	m.Router.KeepReader(ctx, wire.Spans{s.Span}, r)
+	m.Router.KeepReader(s.nodes, r)
 }
 
 func (k *kvService) keepIfDue(ctx context.Context, m *Member, s *readState) {
@@ -139,7 +151,7 @@ func (k *kvService) tokenAfterPage(ctx context.Context, m *Member, s *readState,
 	case !more, s.Version == 0, !m.Gate.Allows(clusterversion.V8): // an older node would ignore the token
 		return nil
 	case s.reader == 0:
-		s.reader = rand.Uint64() | 1
+		s.name(ctx, m)
 		s.keep(ctx, m, wire.Renewal{BestEffort: true})
 	}
 	return s.encode(m.Cluster)
@@ -193,13 +205,14 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	if err != nil {
 		return nil, err
 	}
-	s := readState{keeper: keptByReads, reader: rand.Uint64() | 1}
+	s := readState{keeper: keptByReads}
 	if req.CallerRenews {
 		s.keeper = keptByCaller
 	}
 	if s.State, err = m.Router.FindState(ctx, wire.Span{Start: lo, End: hi}); err != nil {
 		return nil, statusOf(err)
 	}
+	s.name(ctx, m)
 	k.keepIfDue(ctx, m, &s)
 	return &pb.BeginResponse{StateToken: s.encode(m.Cluster), Version: s.Version}, nil
 }
