@@ -53,6 +53,9 @@ func (n *nodes) prefer(addr string) {
 func (n *nodes) learn(changes *sharddv1.MemberChanges) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	for _, m := range changes.Changed {
+		n.leaveOldAddressLocked(m)
+	}
 	n.members.Apply(changes)
 	if len(changes.Changed) == 0 && !n.mu.corrected {
 		return
@@ -78,6 +81,16 @@ func (n *nodes) learn(changes *sharddv1.MemberChanges) {
 	n.near.Store(&near)
 	for _, addr := range left {
 		n.closeUnusedLocked(addr)
+	}
+}
+
+// leaveOldAddressLocked closes the connection to a node that has moved, even if its old address is an endpoint. A machine without power
+// ends no stream, so operations would go there until a ping has failed.
+func (n *nodes) leaveOldAddressLocked(m *sharddv1.Member) {
+	old := n.members.All()[m.NodeId].GetAddress()
+	if cc := n.mu.conns[old]; old != m.Address && cc != nil && cc.Node() == base.StoreID(m.NodeId) {
+		delete(n.mu.conns, old)
+		_ = cc.Close() // fails only if closed already
 	}
 }
 

@@ -259,27 +259,35 @@ func (f *fleet) replaceVolume() {
 	f.checkID(other, id)
 }
 
-// Hazard: the old address swallows each attempt to connect, so the client never asks for the new one.
+// Hazard: the old address swallows each attempt to connect, and all that an open stream sends, so the client never uses the new one.
 func TestAClientFindsAVolumeThatHasLeftADeadMachine(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		c := startPlainCluster(t, 3)
-		db := c.openProbe()
-		defer db.Close()
-		shards, err := c.shards(t.Context())
-		c.must("list the shards", err)
-		c.must("put", putToAll(db, shards, putWithin))
-		dead := c.all()[2]
-		dead.Host.Unplug()
-		c.ended(dead, dead.Crash(0, 0))
-		other := c.addMember()
-		other.SetDisk(dead.Disk())
-		c.restart(other)
-		c.await("the node leads a shard again", servedWithin, func(ctx context.Context) error {
-			_, err := c.admin.TransferLeader(ctx, shards[1].GetShardId(), dead.id.Load())
-			return err
+	for _, ledBefore := range []bool{false, true} {
+		testcluster.Run(t, func(t *testing.T) {
+			c := startPlainCluster(t, 3)
+			db := c.openProbe()
+			defer db.Close()
+			shards, err := c.shards(t.Context())
+			c.must("list the shards", err)
+			dead := c.all()[2]
+			lead := func() {
+				c.await("the node leads a shard", servedWithin, func(ctx context.Context) error {
+					_, err := c.admin.TransferLeader(ctx, shards[1].GetShardId(), dead.id.Load())
+					return err
+				})
+			}
+			if ledBefore {
+				lead()
+			}
+			c.must("put", putToAll(db, shards, putWithin))
+			dead.Host.Unplug()
+			c.ended(dead, dead.Crash(0, 0))
+			other := c.addMember()
+			other.SetDisk(dead.Disk())
+			c.restart(other)
+			lead()
+			c.must("put", putToAll(db, shards, failoverWithin))
 		})
-		c.must("put", putToAll(db, shards, failoverWithin))
-	})
+	}
 }
 
 // Hazard: a shard has one job at a time, so it fills up and rejects writes while a move for balance waits for its copy.
