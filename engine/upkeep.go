@@ -110,9 +110,10 @@ func (f storeFollower) Follow(m *pebble.Metrics) {
 }
 
 // flushBytes estimates the work that one more flush causes. Its tables add a sublevel to L0, which brings the next rewrite of the level
-// below L0 closer.
+// below L0 closer. An empty memtable is not free either, because its successor must be allocated.
 func (f storeFollower) flushBytes(m *pebble.Metrics) int64 {
-	memTable, _ := f.MemTableBytes()
+	capacity, _ := f.MemTableBytes()
+	memTable := max(int64(m.WAL.Size), capacity/8)
 	for i := 1; i < len(m.Levels); i++ {
 		if size := m.Levels[i].TablesSize; size > 0 {
 			return memTable + size/usualSublevels
