@@ -223,7 +223,8 @@ func (in *inbox) each(ctx context.Context, deliver func(*watchResponse) error) e
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
-			if used += r.cost; used >= watchCredit/8 {
+			used += r.cost
+			if used >= watchCredit/8 {
 				in.command(&sharddv1.WatchCommand{Id: in.id, Credit: used})
 				used = 0
 			}

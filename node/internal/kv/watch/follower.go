@@ -49,7 +49,8 @@ func (s *Service) openRange(span wire.Span) *watchedRange {
 func (s *Service) closeRangeLocked(r *watchedRange) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r.watchers--; r.watchers > 0 {
+	r.watchers--
+	if r.watchers > 0 {
 		return
 	}
 	delete(s.ranges, r.bounds)

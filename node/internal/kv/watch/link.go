@@ -142,7 +142,8 @@ func (s *Service) serveTail(ctx context.Context, stream pb.WatchPeerService_Foll
 				return &rpc.Spliced{Message: p.resp, Field: polledEvents, Parts: p.parts, Gone: gone}
 			}, r)
 		}
-		if r.release(); err != nil {
+		r.release()
+		if err != nil {
 			return err
 		}
 	}

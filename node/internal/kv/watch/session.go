@@ -258,7 +258,8 @@ func (ss *sharedSession) deliverDue() error {
 		}
 		end := w.take(&own)
 		err := ss.deliver(w, own)
-		if own.clear(); err != nil {
+		own.clear()
+		if err != nil {
 			return err
 		}
 		if end != nil {
