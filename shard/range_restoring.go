@@ -88,15 +88,15 @@ func (r *replica) setFollowed(keys engine.ClosedSpan) {
 	}
 }
 
-// IsStandby reports whether the store has a replica of keys for which the cluster is a standby. It is false before cluster version 8,
+// isStandby reports whether the store has a replica of keys for which the cluster is a standby. It is false before cluster version 8,
 // because an older node does not maintain wire.StepKey.
-func (s *Store) IsStandby() bool {
+func (s *Store) isStandby() bool {
 	return s.locks.standbys.Load() > 0 && s.cfg.Gate.Allows(clusterversion.V8)
 }
 
 // standbyFlag returns wire.FlagStandby if the result of a read needs it, and otherwise 0.
 func (r *replica) standbyFlag(op *wire.Op) uint8 {
-	if keys := r.followed.Load(); keys != nil && r.store.IsStandby() && (wire.Spans{*keys}).Meets(wire.Spans{op.Span()}) {
+	if keys := r.followed.Load(); keys != nil && r.store.isStandby() && (wire.Spans{*keys}).Meets(wire.Spans{op.Span()}) {
 		return wire.FlagStandby
 	}
 	return 0

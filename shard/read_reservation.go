@@ -192,6 +192,9 @@ func (res *Reservation) resume(w *worker, p *reservedShare) {
 // Paused returns for how long writes were paused, once the pause has ended.
 func (res *Reservation) Paused() time.Duration { return time.Duration(res.paused.Load()) }
 
+// OnStandby reports whether the store has keys for which the cluster is a standby.
+func (res *Reservation) OnStandby() bool { return res.store.isStandby() }
+
 // Confirm returns nil if no reserved shard had a newer leader when the call began (C3). Resume must have succeeded.
 func (res *Reservation) Confirm(ctx context.Context) error {
 	s := res.store

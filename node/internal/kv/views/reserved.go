@@ -127,7 +127,7 @@ func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.
 	if !req.Copy {
 		return resp, nil
 	}
-	if s.cfg.Store.IsStandby() { // a step that has written to these shards cannot end while one that it has yet to write is paused
+	if h.shards.OnStandby() { // a step that has written to these shards cannot end while one that it has yet to write is paused
 		if step, err := s.cfg.Router.ReadStep(ctx, 0, 0); err != nil || step.Keys.Meets(spans) {
 			h.end()
 			return nil, status.Error(codes.Unavailable, cmp.Or(err, router.ErrInStep).Error())

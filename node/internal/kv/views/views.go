@@ -48,7 +48,6 @@ import (
 type viewedStore interface {
 	Reserve() *shard.Reservation
 	History() *changelog.Log
-	IsStandby() bool
 	Descriptor(id base.ShardID) (*base.Descriptor, bool)
 	Status(id base.ShardID) (shard.Status, bool)
 }
