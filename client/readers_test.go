@@ -91,6 +91,71 @@ func moveAway(t *testing.T, c *clienttest.Cluster, db *client.DB) {
 	}
 }
 
+// decommissionAll decommissions the nodes of the first shard, and returns once that has left them.
+func decommissionAll(t *testing.T, c *clienttest.Cluster, db *client.DB) (jobs []*pb.Job) {
+	nodes := func() []uint64 { return succeeds(db.All().Shards(t.Context()))(t)[0].Nodes }
+	for _, id := range nodes() {
+		jobs = append(jobs, succeeds(c.Admin().Decommission(t.Context(), id, false))(t).Job)
+		for slices.Contains(nodes(), id) {
+			time.Sleep(time.Second)
+		}
+	}
+	return jobs
+}
+
+func TestADecommissionWaitsForTheReadersThatBeganBeforeIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t, clienttest.WithNodes(6))
+		db, ctx := c.Client(t), t.Context()
+		succeeds(db.All().Put(ctx, lowKey(), []byte("old")))(t)
+		tx := succeeds(db.Begin(ctx))(t)
+		succeeds(db.All().Put(ctx, lowKey(), []byte("new")))(t)
+		jobs := decommissionAll(t, c, db)
+		time.Sleep(20 * time.Second)
+		later := succeeds(db.Begin(ctx))(t)
+		defer later.Rollback()
+		for _, job := range jobs {
+			if job = succeeds(c.Admin().GetJob(ctx, job.JobId))(t); admin.Ended(job) || !strings.Contains(job.String(), "1 open reader") {
+				t.Errorf("the job does not wait: %s", job)
+			}
+		}
+		if row, err := tx.Get(lowKey()); err != nil || string(row.Bytes) != "old" {
+			t.Errorf("%q, %v", row.Bytes, err)
+		}
+		tx.Rollback()
+		for _, job := range jobs {
+			awaitJob(t, c, job)
+		}
+	})
+}
+
+// In such a cluster, only the nodes that have a shard when a reader begins hear of that reader.
+func TestAReaderOutlastsAMoveInALargeCluster(t *testing.T) {
+	if testing.Short() {
+		t.Skip("33 nodes take minutes under the race detector; not with -short")
+	}
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t, clienttest.WithNodes(33))
+		db, kv, ctx := c.Client(t), unaryClient(t, c), t.Context()
+		succeeds(db.All().Put(ctx, lowKey(), []byte("old")))(t)
+		time.Sleep(10 * time.Second)
+		tx, token := succeeds(db.Begin(ctx))(t), succeeds(kv.Begin(ctx, &pb.BeginRequest{}))(t).StateToken
+		defer tx.Rollback()
+		moveAway(t, c, db)
+		for range 4 { // longer than one renewal lasts
+			succeeds(db.All().Put(ctx, lowKey(), []byte("new")))(t)
+			time.Sleep(20 * time.Second)
+			got, err := kv.Get(ctx, &pb.GetRequest{Key: lowKey(), Read: &pb.ReadOptions{StateToken: token}})
+			if err != nil || string(got.Value) != "old" {
+				t.Fatalf("with the token: %v, %v", got, err)
+			}
+			if row, err := tx.Get(lowKey()); err != nil || string(row.Bytes) != "old" {
+				t.Fatalf("%q, %v", row.Bytes, err)
+			}
+		}
+	})
+}
+
 func TestNoRoutineCommandEndsAReader(t *testing.T) {
 	for name, command := range map[string]func(*testing.T, *clienttest.Cluster, *client.DB){
 		"reclaim": func(t *testing.T, c *clienttest.Cluster, _ *client.DB) {
@@ -155,9 +220,7 @@ func TestAReaderOutlastsAMergeOfShardsOnDifferentNodes(t *testing.T) {
 		"merge":          func(*testing.T, *clienttest.Cluster, *client.DB) {},
 		"merge and move": moveAway,
 		"merge and decommission": func(t *testing.T, c *clienttest.Cluster, db *client.DB) {
-			for _, id := range succeeds(db.All().Shards(t.Context()))(t)[0].Nodes {
-				awaitJob(t, c, succeeds(c.Admin().Decommission(t.Context(), id, false))(t).Job)
-			}
+			decommissionAll(t, c, db)
 		},
 	} {
 		for _, writtenBefore := range []string{"", "a", "z", "az"} {

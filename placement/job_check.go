@@ -29,6 +29,8 @@ type NodeStatus struct {
 	Unhealthy   string
 	// Replicas and Leaders count what the node holds. Replicas includes those that are on their way to it.
 	Replicas, Leaders uint32
+	// FormerReaders counts the open transactions and scans that may need old rows of the shards that an empty node has given up.
+	FormerReaders uint32
 	// Weight is the share of replicas that the node should hold, by the size of its disk.
 	Weight copyset.Weight
 }

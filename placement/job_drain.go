@@ -115,6 +115,9 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 			}
 		}
 	case w.Settling:
+	case leaving && left == 0 && !node.Gone() && node.FormerReaders > 0: // the new replicas lack the rows that were replaced before the move
+		moving = fmt.Sprintf("%s keeps old rows for %s: see `shardctl views list`, and `shardctl views close` to end one",
+			j.Spec.From, base.Count(node.FormerReaders, "open reader"))
 	case leaders == 0 && !j.Spec.Replicas,
 		leaders == 0 && left == 0 && len(j.Moves) == 0 && (node.Gone() || node.Replicas == 0):
 		a.End, a.State = true, JobDone

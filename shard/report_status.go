@@ -347,10 +347,20 @@ type Census struct {
 	LeaderLoad Load          // the sum of the last known rates of the leaders
 	Faulted    int           // that have stopped for good
 	Frozen     []FrozenShard // for a merge
+	// FormerReaders are the open readers that may need rows of former replicas. They are counted only if there are no Replicas.
+	FormerReaders int
 }
 
 // Census visits every replica.
-func (s *Store) Census() (c Census) {
+func (s *Store) Census() Census {
+	c := s.countReplicas()
+	if c.Replicas == 0 {
+		c.FormerReaders = s.feeds.log.FormerReaders()
+	}
+	return c
+}
+
+func (s *Store) countReplicas() (c Census) {
 	s.replicas.RLock()
 	defer s.replicas.RUnlock()
 	for _, r := range s.replicas.byShard {

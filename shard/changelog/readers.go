@@ -125,6 +125,13 @@ func sizeOf(s wire.Span) int64 { return int64(skipOverhead + len(s.Start) + len(
 
 func (l *Log) hasReadersLocked() bool { return l.mu.byRenewal.Len() > 0 || l.now() < l.mu.keptUntil }
 
+// HasReaders reports whether the store keeps rows for any reader.
+func (l *Log) HasReaders() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.hasReadersLocked()
+}
+
 // baseIsDueLocked reports whether the newest segment needs a base at its end.
 func (l *Log) baseIsDueLocked(s *segment) bool {
 	if len(l.mu.bases) == 0 {
@@ -247,6 +254,22 @@ func (l *Log) Departed(span wire.Span, version uint64, reverse bool) bool {
 	span, _ = l.firstPartLocked(span, version, reverse)
 	_, ok := l.departedLocked(span, version)
 	return ok
+}
+
+// FormerReaders counts the readers with a name that may need rows which the store has given up.
+func (l *Log) FormerReaders() (n int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var all departure
+	for _, d := range l.mu.departures {
+		all.settled, all.before = max(all.settled, d.settled), d.before
+	}
+	for place := l.mu.byRenewal.Front(); place != nil; place = place.Next() {
+		if r := place.Value.(*reader); r.base != nil && r.base.number < all.before && r.Version <= all.settled {
+			n++
+		}
+	}
+	return n
 }
 
 // departedLocked returns the first departure of all keys of a span after their changes up to a version.

@@ -1802,7 +1802,9 @@ type ReportRequest struct {
 	// As in LookupRequest.
 	KnownMembers *uint64 `protobuf:"fixed64,31,opt,name=known_members,json=knownMembers,proto3,oneof" json:"known_members,omitempty"`
 	// As in Member.
-	EtcdPort      []byte `protobuf:"bytes,32,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
+	EtcdPort []byte `protobuf:"bytes,32,opt,name=etcd_port,json=etcdPort,proto3" json:"etcd_port,omitempty"`
+	// From a node without replicas: the open readers that may need rows of the shards that it has given up.
+	FormerReaders uint32 `protobuf:"varint,33,opt,name=former_readers,json=formerReaders,proto3" json:"former_readers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2059,6 +2061,13 @@ func (x *ReportRequest) GetEtcdPort() []byte {
 		return x.EtcdPort
 	}
 	return nil
+}
+
+func (x *ReportRequest) GetFormerReaders() uint32 {
+	if x != nil {
+		return x.FormerReaders
+	}
+	return 0
 }
 
 // The nodes that a node hears. What it reports about its followers holds only for those on these nodes.
@@ -5576,7 +5585,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06access\x18< \x01(\fR\x06access\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb2\t\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd9\t\n" +
 	"\rReportRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x17\n" +
@@ -5614,7 +5623,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x04name\x18\x19 \x01(\tR\x04name\x12/\n" +
 	"\bcontacts\x18\x1a \x01(\v2\x13.shardd.v1.ContactsR\bcontacts\x12(\n" +
 	"\rknown_members\x18\x1f \x01(\x06H\x00R\fknownMembers\x88\x01\x01\x12\x1b\n" +
-	"\tetcd_port\x18  \x01(\fR\betcdPort\x1a9\n" +
+	"\tetcd_port\x18  \x01(\fR\betcdPort\x12%\n" +
+	"\x0eformer_readers\x18! \x01(\rR\rformerReaders\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x10\n" +

@@ -198,6 +198,9 @@ rules, so each shard keeps its number of replicas. The command warns if a shard 
 The command reports obstacles at once, such as too little disk space or no other node in a required zone. The job waits
 until you resolve them, and "shardctl why NODE" shows them meanwhile. A dry run exits with 6 if there is any obstacle.
 
+The job also waits for the transactions and scans that were open when the node's last shard left. "shardctl views list"
+shows them, and "shardctl views close" ends one.
+
 When the job is done, run "shardctl nodes remove". Until then, "shardctl nodes recommission" undoes the decommission,
 but does not move replicas back.` + jobs.Help,
 		Example: `  shardctl nodes decommission n3 --dry-run

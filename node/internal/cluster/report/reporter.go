@@ -205,6 +205,9 @@ func (rp *Reporter) report(ctx context.Context) error {
 	}
 	req := rp.newReport()
 	acked := rp.delta.addReplicas(ctx, rp.source, req, rp.cfg.Clock.Boot())
+	if req.ReplicaCount == 0 {
+		req.FormerReaders = uint32(rp.cfg.Store.Census().FormerReaders)
+	}
 	addr, _ := rp.cfg.Peers.Book.Addr(lead)
 	resp, err := rp.send(ctx, cluster.NodeAddr{ID: lead, Addr: addr}, req)
 	if err != nil {
@@ -222,7 +225,7 @@ func (rp *Reporter) findMetaLeader(ctx context.Context) (base.StoreID, error) {
 	p := candidates[rp.candidate%len(candidates)]
 	req := rp.newReport()
 	census := rp.cfg.Store.Census()
-	req.ReplicaCount, req.LeaderCount = uint32(census.Replicas), uint32(census.Leaders)
+	req.ReplicaCount, req.LeaderCount, req.FormerReaders = uint32(census.Replicas), uint32(census.Leaders), uint32(census.FormerReaders)
 	if _, err := rp.send(ctx, p, req); err != nil {
 		return 0, err
 	}
