@@ -24,7 +24,6 @@
 //	report      sends this node's status to the meta leader
 //	control     the meta leader's work: collecting reports, the shard index and the placement driver
 //	recovery    recovery of shards that have lost their quorum
-//	fitness     decides whether this node is too slow to lead
 //	health      health checks and readiness
 //
 // The group kv serves rows. It imports no other group.
@@ -42,8 +41,8 @@
 //	inproc      the calls from HTTP to the handlers of gRPC, for the etcd port, the HTTP API and the console
 //	eventlog    the list of events that the console shows
 //
-// All groups may use audit, which writes the audit log, traffic, which counts requests for the console's charts, stores, which
-// holds the latest report of each store, and otlp, which exports traces. Keyspaces and backups have top-level folders of their own.
+// All groups may use audit, which writes the audit log, traffic, which counts requests for the console's charts, and otlp, which
+// exports traces. Keyspaces, backups and the decisions about placement have top-level folders of their own.
 //
 // # The order of the parts
 //

@@ -38,7 +38,10 @@ var layers = map[string]int{
 	"shard":                  3,
 	"shard/shardtest":        3, // tests only
 	"placement":              3,
+	"placement/fitness":      3,
 	"placement/jobs":         3,
+	"placement/recoveryplan": 3,
+	"placement/stores":       3,
 	"placement/internal/sim": 3,
 	"router/...":             3,
 

@@ -14,7 +14,7 @@ var importable = []string{
 	"backup", "backup/backups", "backup/restore",
 	"engine",
 	"keyspace", "keyspace/budget", "keyspace/catalog", "keyspace/manage", "keyspace/rows", "keyspace/spill", "keyspace/users",
-	"placement", "placement/jobs", "placement/plan", "placement/rules",
+	"placement", "placement/fitness", "placement/jobs", "placement/plan", "placement/recoveryplan", "placement/rules", "placement/stores",
 	"router", "router/mux",
 	"shard", "shard/apply", "shard/changelog", "shard/liveness",
 	"snapshotter", "transport",

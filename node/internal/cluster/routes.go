@@ -20,8 +20,8 @@ import (
 	"github.com/shardd/shardd/internal/members"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/call/caller"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/stores"
 	"github.com/shardd/shardd/router"
 )
 

@@ -17,9 +17,9 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/golden"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // world is a meta shard in memory, a clock, and the nodes of a cluster. Package node tests the log with real nodes.

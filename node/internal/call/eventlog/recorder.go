@@ -11,9 +11,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // The meta leader compares the cluster with the state in the head of the log, once in each round of the placement driver. It writes

@@ -11,9 +11,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/stores"
 	"github.com/shardd/shardd/shard"
 )
 

@@ -4,9 +4,9 @@ import (
 	"encoding/binary"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // walkAtOnce bounds the shards that one call of Groups.Walk visits, because reports wait meanwhile.

@@ -15,10 +15,10 @@ import (
 	"github.com/shardd/shardd/internal/leadrank"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/stores"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -168,7 +168,7 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 		st, reported := stores[r.ID]
 		out[r.ID] = placement.NodeStatus{
 			ID: r.ID, Heard: reported, Alive: st.Alive, Draining: marks.Mode(r.ID), Level: st.Level, FreeBytes: st.FreeBytes,
-			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders,
+			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders, FormerReaders: st.FormerReaders,
 			JustStopped: justStopped(st, reported),
 		}
 	}

@@ -9,11 +9,11 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {

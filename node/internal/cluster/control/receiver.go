@@ -18,10 +18,10 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/membership"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // nodeRecordsTTL is how long the node records are cached.
@@ -107,7 +107,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 			Labels: req.Labels, Version: req.Version,
 		},
 		Number: req.Number, DiskBytes: req.DiskBytes, HeapBytes: req.GoHeapBytes,
-		Replicas: req.ReplicaCount, Leaders: req.LeaderCount,
+		Replicas: req.ReplicaCount, Leaders: req.LeaderCount, FormerReaders: req.FormerReaders,
 		FreeBytes: req.DiskFreeBytes, Level: req.DiskLevel, Unhealthy: req.Unhealthy,
 	}
 	replicas, err := planReport(req)

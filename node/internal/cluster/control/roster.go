@@ -13,9 +13,9 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // Roster knows which nodes the cluster has and which of them are up, and removes nodes for good. Its methods are for the meta

@@ -11,9 +11,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // View is the planner's picture of the cluster together with the driver's state. It is built from reports and node records,

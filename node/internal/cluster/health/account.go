@@ -10,9 +10,9 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // Account sums up two facts about every shard: whether it accepts writes, and which of its voters have caught up. Leaders report these

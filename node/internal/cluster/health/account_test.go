@@ -9,9 +9,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 func TestAnEmptyNodeWaitsOnlyForShardsThatItCanHelp(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/cluster/fitness"
+	"github.com/shardd/shardd/placement/fitness"
 )
 
 const (

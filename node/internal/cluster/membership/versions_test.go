@@ -10,9 +10,9 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // oldestMeta is a meta shard whose only record says that the cluster is at the oldest version.

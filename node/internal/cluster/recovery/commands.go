@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/cluster/recovery/planner"
+	"github.com/shardd/shardd/placement/recoveryplan"
 )
 
 // RecoverQuorum implements the RPC of AdminService. Any surviving node serves it, because the meta shard may be lost too.
@@ -51,7 +51,7 @@ func (r *Recoverer) prepare(ctx context.Context, failed []base.StoreID, giveUpDa
 	if len(g.problems) > 0 { // a plan from an incomplete survey would announce losses that may not exist
 		return g, resp, nil
 	}
-	plan := planner.Make(g.in)
+	plan := recoveryplan.Make(g.in)
 	resp.Problems = plan.Problems
 	for i := range plan.Shards {
 		resp.Shards = append(resp.Shards, planShard(&plan.Shards[i]))
@@ -94,7 +94,7 @@ func (r *Recoverer) start(ctx context.Context, failed []base.StoreID, req *pb.Re
 		return nil, status.Error(codes.FailedPrecondition, "the cluster has changed since the plan was made: plan again")
 	}
 	rec := &engine.Recovery{
-		Coordinator: r.self.Store, Stage: engine.RecoveryFence, Token: planner.Make(g.in).Token(g.in), Failed: failed,
+		Coordinator: r.self.Store, Stage: engine.RecoveryFence, Token: recoveryplan.Make(g.in).Token(g.in), Failed: failed,
 		Survivors: g.in.Survivors,
 	}
 	var highest uint64

@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/cluster/recovery/planner"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/recoveryplan"
 )
 
 // Run coordinates the recoveries that are started on this node, until ctx ends.
@@ -185,7 +185,7 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 		return nil
 	}
 	g.in.GiveUpDamaged = r.giveUpDamaged.Load()
-	plan := planner.Make(g.in)
+	plan := recoveryplan.Make(g.in)
 	r.show(plan)
 	r.setProblems(plan.Problems)
 	if len(plan.Problems) > 0 {
@@ -196,7 +196,7 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 		return err
 	}
 	if logs := plan.Unsettled(); len(logs) > 0 {
-		return cluster.InParallel(logs, func(s *planner.Shard) error { return r.settle(ctx, rec, s) })
+		return cluster.InParallel(logs, func(s *recoveryplan.Shard) error { return r.settle(ctx, rec, s) })
 	}
 	if meta != nil {
 		return r.recoverShard(ctx, rec, g, plan, meta)
@@ -227,12 +227,12 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 
 // recoverShards recovers the shards of a plan. It first drops the replicas that are in the way, then recovers the shards with a
 // surviving replica. Shards without a surviving replica are recreated empty in a later round.
-func (r *Recoverer) recoverShards(ctx context.Context, rec *engine.Recovery, g *survey, plan *planner.Plan) error {
-	err := cluster.InParallel(plan.GiveUp, func(d planner.Drop) error { return r.askRecover(ctx, d.Store, dropRequest(rec.ID, d, nil)) })
+func (r *Recoverer) recoverShards(ctx context.Context, rec *engine.Recovery, g *survey, plan *recoveryplan.Plan) error {
+	err := cluster.InParallel(plan.GiveUp, func(d recoveryplan.Drop) error { return r.askRecover(ctx, d.Store, dropRequest(rec.ID, d, nil)) })
 	if err != nil {
 		return err
 	}
-	var left, empty []*planner.Shard
+	var left, empty []*recoveryplan.Shard
 	for i := range plan.Shards {
 		if s := &plan.Shards[i]; s.Survivor != 0 {
 			left = append(left, s)
@@ -243,11 +243,11 @@ func (r *Recoverer) recoverShards(ctx context.Context, rec *engine.Recovery, g *
 	if len(left) == 0 {
 		left = empty
 	}
-	return cluster.InParallel(left, func(s *planner.Shard) error { return r.recoverShard(ctx, rec, g, plan, s) })
+	return cluster.InParallel(left, func(s *recoveryplan.Shard) error { return r.recoverShard(ctx, rec, g, plan, s) })
 }
 
 // settle makes a chosen replica apply its Raft log to the end.
-func (r *Recoverer) settle(ctx context.Context, rec *engine.Recovery, s *planner.Shard) error {
+func (r *Recoverer) settle(ctx context.Context, rec *engine.Recovery, s *recoveryplan.Shard) error {
 	err := r.askRecover(ctx, s.Survivor, &pb.RecoverReplicaRequest{
 		ShardId: uint64(s.Shard), ReplicaId: uint64(s.Replica), RecoveryId: rec.ID, FailedNodes: numbers(rec.Failed),
 		Action: recoverSettle,
@@ -260,8 +260,8 @@ func (r *Recoverer) settle(ctx context.Context, rec *engine.Recovery, s *planner
 }
 
 // recoverShard carries out the plan for one shard and records the result.
-func (r *Recoverer) recoverShard(ctx context.Context, rec *engine.Recovery, g *survey, plan *planner.Plan,
-	s *planner.Shard) error {
+func (r *Recoverer) recoverShard(ctx context.Context, rec *engine.Recovery, g *survey, plan *recoveryplan.Plan,
+	s *recoveryplan.Shard) error {
 	err := r.recreateShard(ctx, rec, g, plan, s)
 	r.setResult(s, err)
 	if status.Code(err) == codes.FailedPrecondition {
@@ -270,8 +270,8 @@ func (r *Recoverer) recoverShard(ctx context.Context, rec *engine.Recovery, g *s
 	return err
 }
 
-func (r *Recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *survey, plan *planner.Plan,
-	s *planner.Shard) error {
+func (r *Recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *survey, plan *recoveryplan.Plan,
+	s *recoveryplan.Shard) error {
 	req := &pb.RecoverReplicaRequest{
 		ShardId: uint64(s.Shard), ReplicaId: uint64(s.Replica), RecoveryId: rec.ID, FailedNodes: numbers(rec.Failed),
 		Term: s.Term, Version: s.Version,
@@ -321,7 +321,7 @@ func (r *Recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *
 }
 
 // noteEvent queues an entry for the event history of a shard.
-func (r *Recoverer) noteEvent(id base.ShardID, at base.StoreID, s *planner.Shard) {
+func (r *Recoverer) noteEvent(id base.ShardID, at base.StoreID, s *recoveryplan.Shard) {
 	e := placement.LifeEvent{
 		UnixMS: uint64(r.cfg.Clock.Wall().UnixMilli()), Kind: placement.LifeRecovered, Detail: fmt.Sprintf("at %s: %s", at, s.Loss),
 	}
@@ -349,7 +349,7 @@ func (r *Recoverer) writeEvents(ctx context.Context) {
 }
 
 // recreatedMeta returns the contents of a new meta shard if no replica of the old one is left.
-func (r *Recoverer) recreatedMeta(g *survey, plan *planner.Plan) ([]*pb.KeyValue, error) {
+func (r *Recoverer) recreatedMeta(g *survey, plan *recoveryplan.Plan) ([]*pb.KeyValue, error) {
 	var nodes []placement.Node
 	shard, store := base.MetaShard, r.self.Store
 	for id, addr := range g.addrs {
@@ -430,7 +430,7 @@ func (r *Recoverer) finish(ctx context.Context, rec *engine.Recovery) error {
 }
 
 // show adds the shards of a plan to the status of the recovery.
-func (r *Recoverer) show(plan *planner.Plan) {
+func (r *Recoverer) show(plan *recoveryplan.Plan) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for i := range plan.Shards {
@@ -453,7 +453,7 @@ const (
 	shardDone    = "done"
 )
 
-func (r *Recoverer) setResult(s *planner.Shard, err error) {
+func (r *Recoverer) setResult(s *recoveryplan.Shard, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for i, o := range r.mu.shards {
@@ -471,7 +471,7 @@ func (r *Recoverer) setResult(s *planner.Shard, err error) {
 	}
 }
 
-func planShard(s *planner.Shard) *pb.RecoverShard {
+func planShard(s *recoveryplan.Shard) *pb.RecoverShard {
 	out := &pb.RecoverShard{
 		ShardId: uint64(s.Shard), Start: s.Start, End: s.End, Survivor: uint64(s.Survivor), Applied: s.Applied,
 		LastIndex: s.LastIndex, Commit: s.Commit, Loss: s.Loss, State: shardWaiting,
@@ -496,7 +496,7 @@ func (r *Recoverer) askRecover(ctx context.Context, at base.StoreID, req *pb.Rec
 
 // dropRequest builds the step that removes a replica. If the shard lives on, proof is its descriptor without that replica. If the
 // shard is abandoned, proof is nil.
-func dropRequest(recoveryID uint64, d planner.Drop, proof *base.Descriptor) *pb.RecoverReplicaRequest {
+func dropRequest(recoveryID uint64, d recoveryplan.Drop, proof *base.Descriptor) *pb.RecoverReplicaRequest {
 	req := &pb.RecoverReplicaRequest{
 		ShardId: uint64(d.Shard), ReplicaId: uint64(d.Replica), RecoveryId: recoveryID, Action: recoverDrop,
 	}

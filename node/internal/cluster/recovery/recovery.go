@@ -1,5 +1,5 @@
 // Package recovery restores shards that have permanently lost their quorum, at the request of an operator (`shardctl unsafe
-// recover-quorum`). Package planner makes the plan, and this package carries it out. A recovery may lose
+// recover-quorum`). Package recoveryplan makes the plan, and this package carries it out. A recovery may lose
 // acknowledged writes, so it never starts without an operator who has confirmed the plan.
 //
 // The node that receives the request is the coordinator. It takes all surviving nodes through these stages:

@@ -13,12 +13,12 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/cluster/recovery/planner"
+	"github.com/shardd/shardd/placement/recoveryplan"
 )
 
 // survey describes the replicas on the disks of all nodes. Each node is asked directly, and its address book leads to further nodes.
 type survey struct {
-	in    planner.Input
+	in    recoveryplan.Input
 	nodes map[base.StoreID]*pb.InventoryResponse
 	addrs map[base.StoreID]string // of all nodes that any survivor knows, including the lost nodes
 	// problems names the survivors that did not respond and the lost nodes that did.
@@ -185,10 +185,10 @@ func (r *Recoverer) askInventory(ctx context.Context, p cluster.NodeAddr, recove
 }
 
 // planReplicas converts the replicas of an inventory for the planner.
-func planReplicas(inv *pb.InventoryResponse) ([]planner.Replica, error) {
-	var out []planner.Replica
+func planReplicas(inv *pb.InventoryResponse) ([]recoveryplan.Replica, error) {
+	var out []recoveryplan.Replica
 	for _, r := range inv.Replicas {
-		p := planner.Replica{
+		p := recoveryplan.Replica{
 			Store: base.StoreID(inv.NodeId), Shard: base.ShardID(r.ShardId), Replica: base.ReplicaID(r.ReplicaId),
 			Faulted: r.Faulted, Term: r.Term, LastTerm: r.LastTerm, LastIndex: r.LastIndex, Commit: r.Commit,
 			Applied: r.Applied, Leads: r.Leads, Silent: time.Duration(r.SilentMs) * time.Millisecond, Changes: r.Changes,

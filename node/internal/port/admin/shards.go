@@ -17,8 +17,8 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/control"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
-	"github.com/shardd/shardd/node/internal/stores"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/stores"
 	"github.com/shardd/shardd/shard"
 )
 

@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/control"
 	"github.com/shardd/shardd/node/internal/cluster/health"
-	"github.com/shardd/shardd/node/internal/stores"
+	"github.com/shardd/shardd/placement/stores"
 )
 
 // The status counts every shard. The index in the meta shard is complete, but slow to read. The reports in memory are quick, but

@@ -1,4 +1,4 @@
-// Package planner plans how to restore shards that have permanently lost their quorum. Its input is the list of replicas
+// Package recoveryplan plans how to restore shards that have permanently lost their quorum. Its input is the list of replicas
 // on each surviving store. The plan says which replica becomes the only member of its shard, which descriptor that replica
 // gets, which replicas are discarded, what data may be lost, and which problems prevent the recovery. The package only
 // computes the plan and changes nothing.
@@ -15,7 +15,7 @@
 //   - A key range that no shard owns has no survivor and is recreated empty. A faulted replica does not count as a survivor,
 //     even if only one of its blocks is corrupt, but the operator must consent separately before it is discarded.
 //   - Epochs, replica ids and terms jump ahead, so that any state on the lost stores is older than the recovered state.
-package planner
+package recoveryplan
 
 import (
 	"crypto/sha256"

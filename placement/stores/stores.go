@@ -22,6 +22,8 @@ type Report struct {
 	HeapBytes uint64
 	Replicas  uint32
 	Leaders   uint32
+	// FormerReaders is as in placement.NodeStatus.
+	FormerReaders uint32
 	// FreeBytes is the free space of the store's disk. Level is ok, low or critical.
 	FreeBytes uint64
 	Level     string
@@ -46,6 +48,8 @@ type State struct {
 	Unhealthy string // the node's failed check, empty if all pass
 	Speaks    clusterversion.Range
 	Accepted  clusterversion.Version
+
+	FormerReaders uint32
 }
 
 // ShardState sums up what the reports say about one shard.
@@ -121,7 +125,7 @@ func (v *Reports) Add(r *Report) error {
 	s.number, s.seen, s.silent = r.Number, v.clock.Boot(), false
 	s.state = State{
 		Node: r.Node, DiskBytes: r.DiskBytes, HeapBytes: r.HeapBytes, Replicas: r.Replicas, Leaders: r.Leaders,
-		FreeBytes: r.FreeBytes, Level: r.Level, Unhealthy: r.Unhealthy, Speaks: r.Speaks, Accepted: r.Accepted,
+		FreeBytes: r.FreeBytes, Level: r.Level, Unhealthy: r.Unhealthy, Speaks: r.Speaks, Accepted: r.Accepted, FormerReaders: r.FormerReaders,
 	}
 	return nil
 }
