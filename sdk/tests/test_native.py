@@ -4,6 +4,7 @@ import asyncio
 import pickle
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,20 @@ def test_errors_cross_process_boundaries(cluster, other):
         with pytest.raises(shardd.OutcomeUnknownError) as unknown:
             db.add("k/a", 1, timeout=0.2)
     assert other.retry(pickle.loads(pickle.dumps(unknown.value))).number == 2
+
+
+def test_forked_workers_do_not_repeat_each_others_writes(cluster, other):
+    program = f"""if True:
+        import os, shardd, time
+        time.time_ns = lambda: 1
+        child = os.fork()
+        with shardd.connect({cluster.addresses!r}, timeout={PATIENCE}) as db:
+            db.add("k/a", 1)
+        if child:
+            os.wait()
+    """
+    subprocess.run([sys.executable, "-c", program], timeout=2 * PATIENCE, check=True)
+    assert other.add("k/a", 0) == 2
 
 
 def test_shared_gets_do_not_share_failures_or_cancellations(cluster, other):

@@ -5,6 +5,8 @@ node knows only that its own attempt has written nothing, while an earlier attem
 is "not done" only if the nodes have recorded that result for its id, or if each attempt was refused or never sent.
 """
 
+import itertools
+import os
 import random
 import time
 
@@ -18,6 +20,18 @@ FIRST_LIMIT = 2.0
 """Seconds after which a first attempt gives way to another node. The limit doubles, so a slow call finishes eventually."""
 _REPEAT_FOR = 9 * 60
 """Seconds for which a write may be sent again. The nodes remember its id for ten minutes."""
+
+_PROCESS = os.urandom(16).hex()
+_writes = itertools.count()
+
+
+def new_request_id() -> str:
+    """Returns an id that no other write has.
+
+    A call of os.urandom for each write would hand the GIL to gRPC's thread, and then wait for it. Forked workers share the
+    random part and the counter, so the id also has the pid. The time tells apart the clones of a container or a machine.
+    """
+    return f"{_PROCESS}-{next(_writes)}-{os.getpid()}-{time.time_ns()}"
 
 
 class AbsentError(errors.NotDoneError):

@@ -1,6 +1,5 @@
 """Connections, failover and retries."""
 
-import os
 import random
 import threading
 import time
@@ -11,7 +10,7 @@ import grpc
 
 from .._errors import ClosedError, InvalidError, UnavailableError
 from .._proto import MULTI_GET, UNARY, Message, Method
-from .._retry import FIRST_LIMIT, Failure, Write, pause
+from .._retry import FIRST_LIMIT, Failure, Write, new_request_id, pause
 from .._types import Duration, to_seconds
 from . import runtime
 from .states import States
@@ -79,7 +78,7 @@ class Nodes:
 
     async def write(self, method: Method, request: Message, timeout: float) -> Message:
         """Makes a call that takes effect at most once."""
-        request.request_id = os.urandom(16).hex()
+        request.request_id = new_request_id()
         payload = request.SerializeToString()
         return await self._send(method, payload, timeout, Write(method, payload), False)
 

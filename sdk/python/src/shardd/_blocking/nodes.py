@@ -1,7 +1,6 @@
 # Code generated from _asyncio/nodes.py by blocking.py. DO NOT EDIT.
 """Connections, failover and retries."""
 
-import os
 import random
 import threading
 import time
@@ -12,7 +11,7 @@ import grpc
 
 from .._errors import ClosedError, InvalidError, UnavailableError
 from .._proto import MULTI_GET, UNARY, Message, Method
-from .._retry import FIRST_LIMIT, Failure, Write, pause
+from .._retry import FIRST_LIMIT, Failure, Write, new_request_id, pause
 from .._types import Duration, to_seconds
 from . import runtime
 from .states import States
@@ -80,7 +79,7 @@ class Nodes:
 
     def write(self, method: Method, request: Message, timeout: float) -> Message:
         """Makes a call that takes effect at most once."""
-        request.request_id = os.urandom(16).hex()
+        request.request_id = new_request_id()
         payload = request.SerializeToString()
         return self._send(method, payload, timeout, Write(method, payload), False)
 
