@@ -190,9 +190,7 @@ func (db *DB) Close() error {
 
 // All returns the Range of every key.
 func (db *DB) All() *Range {
-	r := db.newRange(nil, nil)
-	r.all = true
-	return r
+	return &Range{db: db, from: base.UserStart(), to: base.UserEnd(), all: true}
 }
 
 // Prefix returns the Range of the keys that start with p.

@@ -82,10 +82,10 @@ func (st *opStream) noteRow(bytes int) {
 // shown has the guard look at an answer that the store has encoded itself, from at on: if the shard has changed since the
 // client looked it up, the answer has the descriptors of others.
 func (st *opStream) shown(buf []byte, at int) []byte {
-	var a wire.Answer
 	if st.guard == nil || len(buf)-at < wire.AnswerHeaderSize || wire.CodeOf(buf[at:]) != wire.EpochMismatch {
 		return buf
 	}
+	var a wire.Answer
 	if _, err := wire.DecodeAnswer(buf[at:], &a); err != nil {
 		return buf[:at] // the store encodes no such answer
 	}
