@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"runtime/debug"
 	"syscall"
 
 	"github.com/spf13/cobra"
@@ -28,6 +29,9 @@ import (
 
 func main() {
 	cli.AbortOnCrash()
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(200) // a command on a few keys then ends before the first GC cycle, which would take a fifth of its CPU time
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	code := cli.Execute(ctx, newRoot(os.Getenv, env.Network{}), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
 	stop()

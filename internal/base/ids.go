@@ -75,8 +75,11 @@ func (e Epoch) Newer(o Epoch) bool {
 	return e.ConfVer > o.ConfVer
 }
 
+// maxNameLen is the length of a DNS label. As a count in a pattern, it would delay the start of every program that has the client.
+const maxNameLen = 63
+
 var (
-	nodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
+	nodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)
 	likeID   = regexp.MustCompile(`^(?i)[nsjt]?[0-9]+$`)
 )
 
@@ -84,7 +87,7 @@ var (
 // a node that was named n2 and is given the id n3 would have another node drained in its place.
 func CheckNodeName(name string) error {
 	switch {
-	case !nodeName.MatchString(name):
+	case len(name) > maxNameLen || !nodeName.MatchString(name):
 		return fmt.Errorf("%.70q is not a valid name: use up to 63 characters from a-z, A-Z, 0-9, '.', '-' and '_', starting "+
 			"with a letter or digit (such as db-1)", name)
 	case likeID.MatchString(name):

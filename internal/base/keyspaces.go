@@ -121,11 +121,11 @@ func CheckKeyspaceEntry(key []byte, valueSize int) error {
 	return nil
 }
 
-var keyspaceName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`)
+var keyspaceName = regexp.MustCompile(`^[a-z]([a-z0-9-]*[a-z0-9])?$`)
 
 // CheckKeyspaceName returns an error unless the name is valid. A name must be a DNS label, because a host name can select it.
 func CheckKeyspaceName(name string) error {
-	if !keyspaceName.MatchString(name) {
+	if len(name) > maxNameLen || !keyspaceName.MatchString(name) {
 		return fmt.Errorf("%.80q is not a keyspace name: use up to 63 lower-case letters, digits and hyphens, begin with a letter, "+
 			"and do not end with a hyphen", name)
 	}
