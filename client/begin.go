@@ -87,8 +87,8 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 // for Update.
 //
 // Without writes, Commit confirms that the reads are strictly serializable. That can fail only if the transaction has seen a write that
-// may have been in flight while Begin ran, and if its reads or concurrent writes span several shards. A reader that is content with Read's
-// guarantee calls Rollback.
+// may have been in flight while Begin ran. Within one shard, it also takes a concurrent transaction that writes, or an election, split
+// or merge. A reader that is content with Read's guarantee calls Rollback.
 func (t *Transaction) Commit(ctx context.Context) (err error) {
 	const op = "commit"
 	ctx, ob := t.scope.db.observer.start(ctx, op)

@@ -86,6 +86,21 @@ func TestANewLeaderKeepsWhatItsVotersHaveToldATransaction(t *testing.T) {
 	}
 }
 
+func TestANewLeaderDoesNotVouchForTheOrderOfEarlierWrites(t *testing.T) {
+	c, leader := liveShard(t, nil)
+	before := leader.store.locks.shared.Logged()
+	c.put(7, "a", "1")
+	if !leader.store.replicas.lookup(7).isolation.Ordered(before) {
+		t.Fatal("a plain write is out of order")
+	}
+	if res := c.outcome(c.transfer(leader, 7, leader.id%3+1)); res.err != nil {
+		t.Fatal(res.err)
+	}
+	if c.leased(7).store.replicas.lookup(7).isolation.Ordered(before) {
+		t.Error("the new leader reports an order that only the old one knew")
+	}
+}
+
 func TestAnOnlyVoterStartsAtItsOwnCeiling(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
