@@ -30,7 +30,8 @@ func newNodesShrink(o *env.Conn) *cobra.Command {
 The Helm chart does this by itself when you lower "replicas".
 
 The command removes no node until all of them are empty. If one cannot be emptied, it undoes its decommissions and exits
-with 6. It is safe to repeat, and continues an interrupted run. To give up such a run, use "shardctl nodes recommission".`,
+with 6. It is safe to repeat, and continues an interrupted run. To give up such a run, use "shardctl nodes recommission".
+Like "shardctl nodes decommission", it waits for open transactions and scans.`,
 		Example: "  shardctl nodes shrink shardd 3",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
