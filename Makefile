@@ -10,7 +10,7 @@ export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 QUICK = CGO_ENABLED=0 GOFLAGS="$$(go env GOFLAGS) -gcflags=all=-dwarf=false"
 
 # The main packages of each layer, from the bottom up. The tests of client and cmd run whole nodes. .ci/run reads this line.
-LAYERS = ./engine ./engine/internal/wal ./shard ./shard/apply ./shard/shardtest ./transport ./snapshotter ./router/... ./placement ./placement/plan ./keyspace/... ./backup/backups ./backup/restore ./node/internal/... ./client ./cmd/shardd ./cmd/shardctl ./e2e
+LAYERS = ./engine ./engine/internal/wal ./shard ./shard/apply ./shard/shardtest ./transport ./snapshotter ./router/... ./placement ./placement/fitness ./placement/plan ./placement/recoveryplan ./placement/stores ./keyspace/... ./backup/backups ./backup/restore ./node/internal/... ./client ./cmd/shardd ./cmd/shardctl ./e2e
 
 test: ## the tests of each layer; about five minutes on two cores
 	$(QUICK) go test -vet=off $(LAYERS)
