@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/shardd/shardd/engine/internal/read"
@@ -115,7 +116,7 @@ func TestPagesThatAreCutByTheirWorkMissNothing(t *testing.T) {
 // gaps were learned, and so does one that meets a later key of the same batch.
 func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 	e := newEngine(t)
-	const keys, writers = 4000, 3
+	const keys, writers, gaps = 4000, 3, 10
 	rounds := 300
 	if testing.Short() {
 		rounds = 100
@@ -124,7 +125,7 @@ func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 	deleteRows(t, e, 0, keys)
 	var wg sync.WaitGroup
 	stop := make(chan struct{})
-	scans := 0
+	var scans atomic.Int64
 	wg.Go(func() {
 		for {
 			select {
@@ -149,7 +150,7 @@ func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 					return
 				}
 			}
-			scans++
+			scans.Add(1)
 			if err := it.Close(); err != nil {
 				t.Error(err)
 			}
@@ -159,7 +160,8 @@ func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 	for w := range writers {
 		writing.Go(func() {
 			rnd := rand.New(rand.NewPCG(uint64(w), 1))
-			for range rounds {
+			// A scan learns nothing while a writer waits for a processor, so a busy machine may need more rounds.
+			for i := 0; !t.Failed() && (i < rounds || e.gaps.Learned() < gaps || scans.Load() == 0); i++ {
 				a := rnd.IntN(keys/2/writers)*writers + w
 				b := a + keys/2
 				commit(t, e, false, func(x *Batch) {
@@ -191,9 +193,9 @@ func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 	writing.Wait()
 	close(stop)
 	wg.Wait()
-	known, watches := e.gaps.Len()
-	if watches > 0 || known == 0 || scans == 0 {
-		t.Errorf("%d watches left, %d gaps after %d scans", watches, known, scans)
+	e.reader.Heads.Wait()
+	if _, watches := e.gaps.Len(); watches > 0 {
+		t.Errorf("%d watches are left after %d scans", watches, scans.Load())
 	}
 }
 
