@@ -68,12 +68,15 @@ func (s supervisor) watch(ctx context.Context, addr string, stopTimeout time.Dur
 			ticks = t.C
 		}
 		stop, stopping := ctx.Done(), false
+		tellStop := func() {
+			stop, stopping = nil, true
+			s.tell(fmt.Sprintf("STOPPING=1\nSTATUS=Handing leaderships over\nEXTEND_TIMEOUT_USEC=%d",
+				(stopTimeout + stopSlack).Microseconds()))
+		}
 		for {
 			select {
 			case <-stop:
-				stop, stopping = nil, true
-				s.tell(fmt.Sprintf("STOPPING=1\nSTATUS=Handing leaderships over\nEXTEND_TIMEOUT_USEC=%d",
-					(stopTimeout + stopSlack).Microseconds()))
+				tellStop()
 			case <-ticks:
 				if !stopping { // a stop has a time limit of its own
 					if err := alive(); err != nil {
@@ -84,6 +87,9 @@ func (s supervisor) watch(ctx context.Context, addr string, stopTimeout time.Dur
 				}
 				s.tell("WATCHDOG=1")
 			case <-done:
+				if !stopping && ctx.Err() != nil { // the stop was over before this goroutine saw it
+					tellStop()
+				}
 				return
 			}
 		}

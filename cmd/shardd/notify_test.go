@@ -83,3 +83,21 @@ func TestANodeThatIsNotWellDoesNotFeedTheWatchdog(t *testing.T) {
 		t.Errorf("%q after %d questions", got, asked.Load())
 	}
 }
+
+// Hazard: a node that had stopped before the goroutine of watch ran again left the service manager without notice.
+func TestAQuickStopIsToldToo(t *testing.T) {
+	name, next := notifySocket(t)
+	s := supervisor{socket: name, log: slog.New(slog.DiscardHandler)}
+	for range 100 {
+		ctx, stop := context.WithCancel(context.Background())
+		end := s.watch(ctx, "a:1", time.Second, nil)
+		stop()
+		end()
+		s.tell("exited")
+		for _, want := range []string{"READY=1\n", "STOPPING=1\n", "exited"} {
+			if got := next(); !strings.HasPrefix(got, want) {
+				t.Fatalf("%q in place of %q", got, want)
+			}
+		}
+	}
+}
