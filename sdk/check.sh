@@ -13,7 +13,7 @@ ruff format --check .
 python python/blocking.py --check
 (cd python && mypy)
 eslint --config node/eslint.config.js
-install_packages "$work" @types/node@20 # the build runs tsc
+install_packages "$work" @types/node@26 # the build runs tsc
 
 if [ -z "${SDK_BIN:-}" ]; then
   export SDK_BIN=$work/bin

@@ -41,5 +41,5 @@ def test_the_wheel_has_the_types_for_its_page(tmp_path):
 
 def test_the_archive_has_the_types_for_its_page(project):
     (project / "typed.mts").write_text(listings(PAGES[1], "js"))
-    options = ["--strict", "--noEmit", "--module", "nodenext", "--target", "es2022", "--lib", "es2022", "--types", "node"]
+    options = ["--strict", "--noEmit", "--module", "nodenext", "--target", "es2025", "--lib", "es2025", "--types", "node"]
     run("tsc", *options, "typed.mts", directory=project)

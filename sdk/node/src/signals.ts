@@ -29,13 +29,11 @@ const LONGEST_TIMER_MS = 2 ** 31 - 1;
 
 /** Waits for some time, and resolves to false as soon as one of the signals is aborted. */
 export async function sleep(ms: number, ...signals: (AbortSignal | undefined)[]): Promise<boolean> {
-  let timer: NodeJS.Timeout | undefined;
-  let stopListening: (() => void) | undefined;
-  await new Promise<void>((resolve) => {
-    timer = setTimeout(resolve, Math.max(0, Math.min(ms, LONGEST_TIMER_MS)));
-    stopListening = onAbort(signals, resolve);
-  });
+  const { promise, resolve }: PromiseWithResolvers<void> = Promise.withResolvers();
+  const timer = setTimeout(resolve, Math.max(0, Math.min(ms, LONGEST_TIMER_MS)));
+  const stopListening = onAbort(signals, resolve);
+  await promise;
   clearTimeout(timer);
-  stopListening?.();
+  stopListening();
   return !signals.some((signal) => signal?.aborted);
 }
