@@ -24,9 +24,8 @@ demo: ## three nodes in one process under load, with a summary
 build: ## ./shardd and ./shardctl
 	$(QUICK) go build -o . ./cmd/shardd ./cmd/shardctl
 
-# .ci/run says why the detector gets one thread.
 test-race: ## the race detector on all packages; needs a C compiler
-	CGO_ENABLED=1 go test -race -short -tags invariants,pebblegozstd -cpu 1 -timeout 1h ./...
+	CGO_ENABLED=1 go test -race -short -tags invariants,pebblegozstd -timeout 1h ./...
 
 # These two patch Go's runtime, so that a seed decides every event. They run the simulator, unless PACKAGE and TEST name another test.
 REPLAY = $(QUICK) go run ./e2e/replay $(if $(PACKAGE),-package $(PACKAGE)) $(if $(TEST),-test '$(TEST)')

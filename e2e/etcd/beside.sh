@@ -3,7 +3,7 @@
 # new module, so Go selects the dependencies as it does for a user's program.
 set -euo pipefail
 checkout=$(cd "$(dirname "$0")/../.." && pwd)
-[ $# -gt 0 ] || set -- v3.5.0 v3.6.4 v3.7.3
+[ $# -gt 0 ] || set -- v3.5.0 v3.6.4 v3.7.5
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 

@@ -2,6 +2,7 @@ package etcd
 
 import (
 	"context"
+	"errors"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -12,10 +13,9 @@ import (
 	"strings"
 	"testing"
 
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apiserver/pkg/apis/example"
 	"k8s.io/apiserver/pkg/features"
 	"k8s.io/apiserver/pkg/storage"
+	"k8s.io/apiserver/pkg/storage/etcd3"
 	storagetesting "k8s.io/apiserver/pkg/storage/testing"
 	"k8s.io/apiserver/pkg/util/feature"
 	"k8s.io/component-base/featuregate"
@@ -26,7 +26,7 @@ import (
 type storageTest struct {
 	name string
 	run  func(context.Context, *testing.T, *podStore)
-	// gate is a feature gate of Kubernetes that the test needs.
+	// gate is a feature gate of Kubernetes that the test needs to be off.
 	gate featuregate.Feature
 	// deadline says why the test can fail on a busy machine. -short skips such a test.
 	deadline string
@@ -50,7 +50,7 @@ func with[S storage.Interface, H any](run func(context.Context, *testing.T, S, H
 	}}
 }
 
-func (s storageTest) needs(gate featuregate.Feature) storageTest {
+func (s storageTest) without(gate featuregate.Feature) storageTest {
 	s.gate = gate
 	return s
 }
@@ -66,7 +66,8 @@ func storageTests() []storageTest {
 		with(storagetesting.RunTestCreate, (*podStore).checkKey),
 		plain(storagetesting.RunTestCreateWithTTL),
 		plain(storagetesting.RunTestCreateWithKeyExist),
-		plain(storagetesting.RunTestGet),
+		with(storagetesting.RunTestGet, (*podStore).raiseRevision),
+		plain(storagetesting.RunTestKeySchema),
 		plain(storagetesting.RunTestUnconditionalDelete),
 		plain(storagetesting.RunTestConditionalDelete),
 		plain(storagetesting.RunTestDeleteWithSuggestion),
@@ -83,9 +84,36 @@ func storageTests() []storageTest {
 		plain(storagetesting.RunTestGuaranteedUpdateWithConflict),
 		plain(storagetesting.RunTestGuaranteedUpdateWithSuggestionAndConflict),
 		plain(storagetesting.RunTestTransformationFailure),
+		{name: "RunTestOptimisticConcurrency", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestOptimisticConcurrency(ctx, t, s, false, s.lists)
+		}},
+		{name: "RunTestDeleteOnce", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestDeleteOnce(ctx, t, s, "", s.codec)
+		}},
+		{name: "RunTestUpdateOnce", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestUpdateOnce(ctx, t, s, "", s.codec)
+		}},
+
+		{name: "RunTestDeleteExpectedTransformOrDecodeError", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestDeleteExpectedTransformOrDecodeError(ctx, t, s, s.setCorrupt)
+		}},
+		{name: "RunTestDeleteWithConflictAndMissingExpectedTransformOrDecodeError", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestDeleteWithConflictAndMissingExpectedTransformOrDecodeError(ctx, t, s, s.setCorrupt)
+		}},
+		{name: "RunTestDeleteWithSuggestionAndMissingExpectedTransformOrDecodeError", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestDeleteWithSuggestionAndMissingExpectedTransformOrDecodeError(ctx, t, s)
+		}},
+		{name: "RunTestGetListWithErrorAggregation", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			s.Interface = etcd3.NewStoreWithUnsafeCorruptObjectDeletion(s.Interface, pods)
+			storagetesting.RunTestGetListWithErrorAggregation(ctx, t, s, s.corruption())
+		}},
+		with(storagetesting.RunTestGetListWithoutErrorAggregation, (*podStore).corruption).without(features.AllowUnsafeMalformedObjectDeletion),
 
 		{name: "RunTestList", run: func(ctx context.Context, t *testing.T, s *podStore) {
 			storagetesting.RunTestList(ctx, t, s, s.compact(), false, s.lists)
+			if s.gets.GetStreamReadsAndReset() == 0 {
+				t.Error("the store has never used RangeStream")
+			}
 		}},
 		{name: "RunTestConsistentList", run: func(ctx context.Context, t *testing.T, s *podStore) {
 			storagetesting.RunTestConsistentList(ctx, t, s, s.raiseRevision(), false, true, false)
@@ -97,7 +125,9 @@ func storageTests() []storageTest {
 			storagetesting.RunTestCompactRevision(ctx, t, s, s.raiseRevision(), s.compact())
 		}},
 		{name: "RunTestStats", run: func(ctx context.Context, t *testing.T, s *podStore) {
-			s.SetKeysFunc(s.keys)
+			if err := s.EnableResourceSizeEstimation(s.keys); err != nil {
+				t.Fatal(err)
+			}
 			storagetesting.RunTestStats(ctx, t, s, s.codec, s.prefix, true)
 		}},
 		plain(storagetesting.RunTestGetListRecursivePrefix),
@@ -115,10 +145,9 @@ func storageTests() []storageTest {
 		plain(storagetesting.RunTestWatchFromNonZero),
 		plain(storagetesting.RunTestDelayedWatchDelivery).timed("10 events must arrive before the test's last write returns"),
 		plain(storagetesting.RunTestWatchError),
-		plain(storagetesting.RunTestWatchWithUnsafeDelete).needs(features.AllowUnsafeMalformedObjectDeletion),
+		with(storagetesting.RunTestWatchWithUnsafeDelete, (*podStore).corruption),
 		plain(storagetesting.RunTestWatchContextCancel),
 		plain(storagetesting.RunTestWatcherTimeout).timed("22 writes and their events must take less than 12.5 s"),
-		plain(storagetesting.RunTestWatchDeleteEventObjectHaveLatestRV),
 		plain(storagetesting.RunTestWatchInitializationSignal).timed("a write must take less than 5 s"),
 		with(storagetesting.RunOptionalTestProgressNotify, (*podStore).raiseRevision),
 		plain(storagetesting.RunTestClusterScopedWatch),
@@ -128,6 +157,23 @@ func storageTests() []storageTest {
 		plain(storagetesting.RunWatchSemanticInitialEventsExtended).timed(eventDeadline),
 		plain(storagetesting.RunWatchListMatchSingle).timed(eventDeadline),
 		plain(storagetesting.RunWatchErrorIsBlockingFurtherEvents),
+		{name: "RunTestWatchDeleteEventObjectHaveLatestRV", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestWatchDeleteEventObjectHaveLatestRV(ctx, t, s, true, false, nil)
+		}},
+		{name: "RunTestWatchDeleteEventObjectHaveLatestRV/WithoutPrevKV", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestWatchDeleteEventObjectHaveLatestRV(ctx, t, s, true, true, s.watches)
+		}},
+		{name: "RunTestWatchWithoutPrevKVReverseError", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			err := errors.New("this key names no pod")
+			s.podOfKey = func(string) (string, string, error) { return "", "", err }
+			storagetesting.RunTestWatchWithoutPrevKVReverseError(ctx, t, s, err)
+		}},
+		{name: "RunTestWatchMultiKeyTransaction", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestWatchMultiKeyTransaction(ctx, t, s, s.other)
+		}},
+		{name: "RunTestWatchResync", run: func(ctx context.Context, t *testing.T, s *podStore) {
+			storagetesting.RunTestWatchResync(ctx, t, s, false, false, s.compact(), nil, nil)
+		}},
 		{
 			name: "RunTestWatchDispatchBookmarkEvents", deadline: "a write must take less than 3 s",
 			run: func(ctx context.Context, t *testing.T, s *podStore) {
@@ -154,7 +200,7 @@ func TestKubernetesStorage(t *testing.T) {
 				t.Skipf("depends on the machine's speed: %s", test.deadline)
 			}
 			if test.gate != "" {
-				featuretesting.SetFeatureGateDuringTest(t, feature.DefaultFeatureGate, test.gate, true)
+				featuretesting.SetFeatureGateDuringTest(t, feature.DefaultFeatureGate, test.gate, false)
 			}
 			test.run(t.Context(), t, newPodStore(t, c))
 		})
@@ -164,19 +210,14 @@ func TestKubernetesStorage(t *testing.T) {
 // BenchmarkKubernetesStorage runs Kubernetes' exported storage benchmarks, with 1,000 pods.
 func BenchmarkKubernetesStorage(b *testing.B) {
 	c := startSteadyCluster(b)
-	for _, match := range []metav1.ResourceVersionMatch{metav1.ResourceVersionMatchNotOlderThan, metav1.ResourceVersionMatchExact} {
-		b.Run("ListCreate/"+string(match), func(b *testing.B) {
-			storagetesting.RunBenchmarkStoreListCreate(b.Context(), b, newPodStore(b, c), match)
-		})
-	}
-	s, data := newPodStore(b, c), storagetesting.PrepareBenchchmarkData(10, 100, 10)
-	for _, pod := range data.Pods {
-		if err := s.Create(b.Context(), must(podKey(pod))(b), pod, &example.Pod{}, 0); err != nil {
-			b.Fatal(err)
-		}
+	config, data := storagetesting.StoreConfigForBenchmarks(), storagetesting.PrepareBenchmarkData(10, 100, 10)
+	s := newStoreOf(b, c, config.Codec, config.NewFunc, config.NewListFunc)
+	if err := storagetesting.PrecreateBenchmarkPods(b.Context(), s, data); err != nil {
+		b.Fatal(err)
 	}
 	b.Run("List", func(b *testing.B) { storagetesting.RunBenchmarkStoreList(b.Context(), b, s, data, false) })
 	b.Run("Stats", func(b *testing.B) { storagetesting.RunBenchmarkStoreStats(b.Context(), b, s) })
+	b.Run("Write", func(b *testing.B) { storagetesting.RunBenchmarkWriteThroughput(b.Context(), b, s, data, false, nil) })
 }
 
 // TestAllStorageTestsOfKubernetesAreCalled fails if a new version of Kubernetes exports a Run function that this file lacks.

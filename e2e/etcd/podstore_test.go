@@ -38,35 +38,45 @@ type podStore struct {
 	codec       runtime.Codec
 	prefix      *storagetesting.PrefixTransformer
 	transformer swappedTransformer
+	podOfKey    storage.ReverseKeyFunc // a test may replace it before it watches
 
-	gets  *storagetesting.KVRecorder // the store's own requests
-	lists *storagetesting.KubernetesRecorder
-	other *clientv3.Client // for all other requests
+	gets    *storagetesting.KVRecorder // the store's own requests
+	lists   *storagetesting.KubernetesRecorder
+	watches *storagetesting.WatchRecorder
+	other   *clientv3.Client // for all other requests
 }
+
+var pods = schema.GroupResource{Resource: "pods"}
 
 func newPod() runtime.Object     { return &example.Pod{} }
 func newPodList() runtime.Object { return &example.PodList{} }
 
 func podKey(pod runtime.Object) (string, error) { return storage.NamespaceKeyFunc("/pods", pod) }
 
-// newPodStore returns a store on a new keyspace. Its client spreads the requests over all nodes.
+// newPodStore returns a store for the small pods of Kubernetes' tests.
 func newPodStore(t testing.TB, c *harness.Cluster) *podStore {
-	cfg := clientv3.Config{Endpoints: c.EtcdAddrs(), Logger: zap.NewNop(),
-		DialOptions: []grpc.DialOption{grpc.WithAuthority(hostOf(createKeyspace(t, c)))}}
-	client, other := must(kubernetes.New(cfg))(t), must(clientv3.New(cfg))(t)
-	t.Cleanup(func() { _, _ = client.Close(), other.Close() })
-
 	scheme := runtime.NewScheme()
 	metav1.AddToGroupVersion(scheme, metav1.SchemeGroupVersion)
 	if err := errors.Join(example.AddToScheme(scheme), examplev1.AddToScheme(scheme)); err != nil {
 		t.Fatal(err)
 	}
+	return newStoreOf(t, c, apitesting.TestCodec(serializer.NewCodecFactory(scheme), examplev1.SchemeGroupVersion), newPod, newPodList)
+}
+
+// newStoreOf returns a store for the given type of pod, on a new keyspace. Its client spreads the requests over all nodes.
+func newStoreOf(t testing.TB, c *harness.Cluster, codec runtime.Codec, newPod, newPodList func() runtime.Object) *podStore {
+	cfg := clientv3.Config{Endpoints: c.EtcdAddrs(), Logger: zap.NewNop(),
+		DialOptions: []grpc.DialOption{grpc.WithAuthority(hostOf(createKeyspace(t, c)))}}
+	client, other := must(kubernetes.New(cfg))(t), must(clientv3.New(cfg))(t)
+	t.Cleanup(func() { _, _ = client.Close(), other.Close() })
+
 	s := &podStore{
-		codec:  apitesting.TestCodec(serializer.NewCodecFactory(scheme), examplev1.SchemeGroupVersion),
-		prefix: storagetesting.NewPrefixTransformer([]byte(storedPrefix), false),
-		gets:   storagetesting.NewKVRecorder(client.KV), lists: storagetesting.NewKubernetesRecorder(client.Kubernetes), other: other,
+		codec: codec, prefix: storagetesting.NewPrefixTransformer([]byte(storedPrefix), false),
+		podOfKey: storagetesting.PodReverseKeyFunc("/pods", true),
+		lists:    storagetesting.NewKubernetesRecorder(client.Kubernetes), watches: storagetesting.NewWatchRecorder(client.Watcher), other: other,
 	}
-	client.KV, client.Kubernetes = s.gets, s.lists
+	s.gets = storagetesting.NewKVRecorder(client.KV, s.lists)
+	client.KV, client.Kubernetes, client.Watcher = s.gets, s.lists, s.watches
 	s.transformer.swap(s.prefix)
 
 	compactor := etcd3.NewCompactor(other, 0, clock.RealClock{}, nil)
@@ -74,8 +84,9 @@ func newPodStore(t testing.TB, c *harness.Cluster) *podStore {
 	leases := etcd3.NewDefaultLeaseManagerConfig()
 	leases.ReuseDurationSeconds = 1 // the tests wait for leases to expire
 	versioner := storage.APIObjectVersioner{}
-	store := etcd3.New(client, compactor, s.codec, newPod, newPodList, "", "/pods", schema.GroupResource{Resource: "pods"},
-		&s.transformer, leases, etcd3.NewDefaultDecoder(s.codec, versioner), versioner)
+	podOfKey := func(key string) (name, namespace string, err error) { return s.podOfKey(key) }
+	store := must(etcd3.New(client, compactor, codec, newPod, newPodList, podOfKey, "", "/pods/", pods,
+		&s.transformer, leases, etcd3.NewDefaultDecoder(codec, versioner), versioner))(t)
 	t.Cleanup(store.Close)
 	s.Interface = store
 	return s
@@ -84,7 +95,7 @@ func newPodStore(t testing.TB, c *harness.Cluster) *podStore {
 // behindWatchCache returns the store behind the watch cache of an API server.
 func (s *podStore) behindWatchCache(t *testing.T) storage.Interface {
 	cache := must(cacher.NewCacherFromConfig(cacher.Config{
-		Storage: s, Versioner: s.Versioner(), GroupResource: schema.GroupResource{Resource: "pods"}, ResourcePrefix: "/pods",
+		Storage: s, Versioner: s.Versioner(), GroupResource: pods, ResourcePrefix: "/pods",
 		EventsHistoryWindow: cacher.DefaultEventFreshDuration, KeyFunc: podKey, GetAttrsFunc: storage.DefaultNamespaceScopedAttr,
 		NewFunc: newPod, NewListFunc: newPodList, Codec: s.codec,
 	}))(t)
@@ -118,14 +129,17 @@ func (s *podStore) checkCalls() storagetesting.CallsValidation {
 		for read := uint64(1); pageSize > 0 && read < objects; read += pageSize << (pages - 1) {
 			pages++
 		}
-		if gotObjects, gotPages := s.prefix.GetReadsAndReset(), s.gets.GetReadsAndReset(); gotObjects != objects || gotPages != pages {
+		gotObjects, gotPages := s.prefix.GetReadsAndReset(), s.gets.GetReadsAndReset()+s.gets.GetStreamReadsAndReset()
+		if gotObjects != objects || gotPages != pages {
 			t.Errorf("the list has read %d objects in %d pages, want %d in %d", gotObjects, gotPages, objects, pages)
 		}
 	}
 }
 
 func (s *podStore) raiseRevision() storagetesting.IncreaseRVFunc {
-	return func(ctx context.Context, t *testing.T) { must(s.other.Put(ctx, "unrelated", ""))(t) }
+	return func(ctx context.Context, t *testing.T) int64 {
+		return must(s.other.Put(ctx, "unrelated", ""))(t).Header.Revision
+	}
 }
 
 // compact compacts as an API server does, and waits until the store has noticed.
@@ -163,14 +177,37 @@ func (s *podStore) keys(ctx context.Context) (keys []string, err error) {
 	return keys, nil
 }
 
+// UnderlyingStorage implements storagetesting.InterfaceWithPrefixTransformer.
+func (s *podStore) UnderlyingStorage() storage.Interface { return s.Interface }
+
 // UpdatePrefixTransformer implements storagetesting.InterfaceWithPrefixTransformer.
 func (s *podStore) UpdatePrefixTransformer(modify storagetesting.PrefixTransformerModifier) (undo func()) {
 	return s.transformer.swap(modify(storagetesting.NewPrefixTransformer([]byte(storedPrefix), false)))
 }
 
-// CorruptTransformer implements storagetesting.InterfaceWithCorruptTransformer. No stored value has the new prefix.
-func (s *podStore) CorruptTransformer() (undo func()) {
-	return s.transformer.swap(etcd3.WithCorruptObjErrorHandlingTransformer(storagetesting.NewPrefixTransformer([]byte("other!"), false)))
+// UpdateTransformer implements storagetesting.InterfaceWithTransformerOverride.
+func (s *podStore) UpdateTransformer(modify storagetesting.TransformerModifier) (undo func()) {
+	return s.transformer.swap(modify(*s.transformer.current.Load()))
+}
+
+// otherPrefix returns a transformer that takes every stored value for corrupt.
+func otherPrefix() value.Transformer {
+	return etcd3.WithCorruptObjErrorHandlingTransformer(storagetesting.NewPrefixTransformer([]byte("other!"), false))
+}
+
+// corruption returns Kubernetes' error for a corrupt value. Its type is not exported.
+func (s *podStore) corruption() error {
+	_, _, err := otherPrefix().TransformFromStorage(context.Background(), []byte(storedPrefix), value.DefaultContext("key"))
+	return err
+}
+
+// setCorrupt makes all stored values unreadable, or readable again.
+func (s *podStore) setCorrupt(corrupt bool) {
+	if corrupt {
+		s.transformer.swap(otherPrefix())
+	} else {
+		s.transformer.swap(s.prefix)
+	}
 }
 
 // swappedTransformer is a transformer that a test can replace while the store uses it.

@@ -27,6 +27,7 @@ var clientModules = map[string]string{
 	"github.com/beorn7/perks":             "client_golang needs it",
 	"github.com/cespare/xxhash/v2":        "client_golang and OpenTelemetry need it",
 	"github.com/munnerz/goautoneg":        "client_golang needs it",
+	"github.com/pandatix/go-abnf":         "client_golang needs it",
 
 	"go.opentelemetry.io/otel/trace": "the released WithTracerProvider takes its type",
 	"go.opentelemetry.io/otel":       "otel/trace needs it",

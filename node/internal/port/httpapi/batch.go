@@ -88,7 +88,7 @@ func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
 	}
 	end := int64(len(bytes.TrimRight(body, " \t\r\n")))
 	for size := 0; in.More(); {
-		if in.InputOffset() >= end { // from Go 1.27 on, More is also true at the end of a truncated body
+		if in.InputOffset() >= end { // More is also true at the end of a truncated body
 			return nil, errBatchShape
 		}
 		p, err := readFields(in)

@@ -304,7 +304,7 @@ func TestHTTPAcceptsWhatShardctlAccepts(t *testing.T) {
 	run(t, options{}, func(t *testing.T, s *server) {
 		for ttl, days := range map[string]time.Duration{"365d": 365, "2y": 730} {
 			s.do("PUT /v1/kv/a?ttl="+ttl, "1").want(200)
-			at, err := time.Parse(time.RFC3339, s.do("GET /v1/kv/a?with_expiry=True&max_staleness=1d", "").want(200).Header.Get("Shardd-Expires"))
+			at, err := time.Parse(time.RFC3339, s.sendHead("GET /v1/kv/a?with_expiry=True&max_staleness=1d").read().want(200).Header.Get("Shardd-Expires"))
 			if err != nil || (time.Until(at)-days*24*time.Hour).Abs() > time.Minute {
 				t.Errorf("with a TTL of %s, the key expires at %s (%v)", ttl, at, err)
 			}
