@@ -72,7 +72,7 @@ func (e *encoder) endBlock() {
 		e.out = appendInSteps(make([]byte, 0, len(e.out)+more), e.out)
 	}
 	room := e.out[len(e.out):cap(e.out)]
-	body := s2.Encode(room[blockHeader:], e.block)
+	body := s2.Encode(room[blockHeader:], e.block) //lint:ignore SA1019 S2 is the stored format, which its successor does not write
 	binary.BigEndian.PutUint32(room, uint32(len(body)))
 	binary.BigEndian.PutUint32(room[4:], crc(body))
 	e.out, e.block, e.key = e.out[:len(e.out)+blockHeader+len(body)], e.block[:0], e.key[:0]
