@@ -230,7 +230,7 @@ func contenders() []contender {
 			setup:  "its defaults and its Go client",
 			writes: synced + "the leader has applied it",
 			reads:  "linearizable, by the leader's lease, else by ReadIndex",
-			scans:  "shard by shard"},
+			scans:  "of one state"},
 		{name: "nats", title: "NATS KV", pkg: "github.com/nats-io/nats-server/v2", module: "github.com/nats-io/nats-server/v2", further: true,
 			setup: "a bucket for each shard, three replicas, file storage, `sync_interval: always` (the default syncs every two " +
 				"minutes); nats.go, connected to each bucket's leader",
