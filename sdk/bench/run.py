@@ -1,6 +1,7 @@
 """Measures both packages in alternating turns with bare gRPC calls, and with the npm package etcd3 at etcd.
 
 Each system has three nodes on loopback. The clients use the leader, 1,000 keys in one shard, and values of 100 bytes.
+Shardd has its default settings, except that it does not balance, so the leader stays where it is.
 """
 
 import argparse
@@ -75,7 +76,7 @@ def main():
         parser.error("etcd is not on PATH: pass --etcd")
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
-        address = stack.enter_context(Cluster(directory, 3)).create().leader_of("key/")
+        address = stack.enter_context(Cluster(directory, 3, memory_flags=())).create().leader_of("key/")
         etcd = start_etcd(stack, flags.etcd, directory)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         script = Path(os.environ["SDK_PROJECT"], "load.mjs")

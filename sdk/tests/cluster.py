@@ -15,6 +15,8 @@ PATIENCE = 60
 """Seconds that a test waits for anything. A busy machine is slow, so no test depends on less."""
 PORTS = iter(range(10_000 + os.getpid() % 97 * 100, 20_000))
 """Each process starts at another hundred."""
+SMALL_NODE = ("--memtable=16MiB", "--cache=32MiB", "--entry-cache=32MiB")
+"""The memtables take all of this block cache, so it is not fit for measurements."""
 
 
 def program(name):
@@ -39,8 +41,8 @@ def free_addresses(count):
 
 
 class Cluster:
-    def __init__(self, directory, size):
-        self.directory = Path(directory)
+    def __init__(self, directory, size, memory_flags=SMALL_NODE):
+        self.directory, self._memory_flags = Path(directory), memory_flags
         addresses = free_addresses(2 * size)
         self.addresses, self._http = addresses[:size], addresses[size:]
         self.node_flags, self.ctl_flags = [], []
@@ -68,7 +70,7 @@ class Cluster:
             f"--listen={self.addresses[node]}",
             f"--http={self._http[node]}",
         ]
-        command += ["--balance=false", "--memtable=16MiB", "--cache=32MiB", "--entry-cache=32MiB", *self.node_flags]
+        command += ["--balance=false", *self._memory_flags, *self.node_flags]
         with open(self.directory / f"n{node}.log", "a") as log:
             self._processes[node] = subprocess.Popen(command, cwd=self.directory, env={}, stdout=log, stderr=log)
 
