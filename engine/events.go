@@ -25,6 +25,9 @@ func newListener(e *Engine) *pebble.EventListener {
 	}
 	return &pebble.EventListener{
 		BackgroundError: func(err error) {
+			if errors.Is(err, pebble.ErrCancelledCompaction) { // see FlushEnd
+				return
+			}
 			m.backgroundErrors.Inc()
 			background.Log(log, slog.LevelError, "background work of the engine failed", err)
 			if e.state.Opening() && !pebble.IsCorruptionError(err) {
@@ -93,10 +96,11 @@ func newListener(e *Engine) *pebble.EventListener {
 				e.checkpoints.FlushEnded(nil)
 				return // not a failure: a new store rotates its log with nothing in it to flush
 			}
+			if errors.Is(i.Err, pebble.ErrCancelledCompaction) {
+				return // nor is this: an excise came between, and the next attempt follows
+			}
 			if i.Err != nil {
-				if !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an excise came between: the next try follows
-					e.flushes.FlushFailed(i.Err)
-				}
+				e.flushes.FlushFailed(i.Err)
 				e.space.TableFull(i.Err)
 				flushes.Log(log, slog.LevelWarn, "flush failed", i.Err)
 				return

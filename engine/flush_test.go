@@ -1,10 +1,25 @@
 package engine
 
 import (
+	"errors"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
+
+func TestAFlushThatAnExciseHasCancelledIsNoError(t *testing.T) {
+	e := mustOpen(t, testOptions(t, NewMemFS()))
+	defer mustClose(t, e)
+	report := newListener(e).BackgroundError
+	report(pebble.ErrCancelledCompaction)
+	report(errors.New("input/output error"))
+	if n := testutil.Value(t, e.metrics.backgroundErrors); n != 1 {
+		t.Errorf("%v errors were counted, want 1", n)
+	}
+}
 
 func TestTheFlushEpochTellsTablesFromMemtables(t *testing.T) {
 	o := testOptions(t, NewMemFS())
