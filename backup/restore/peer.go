@@ -159,7 +159,11 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 	}
 	set := shard.TablesOf(base.ShardID(req.ShardId), &cmd)
 	leader, _, _ := s.cfg.Store.Leader(set.Shard)
-	if stamp, _ := s.stampOf(set.Shard); leader == s.cfg.Node && cmd.Rows > 0 && stamp < cmd.Version && !s.cfg.Engine.HasTables(set) {
+	overtaken := func() bool {
+		stamp, _ := s.stampOf(set.Shard)
+		return stamp >= cmd.Version
+	}
+	if leader == s.cfg.Node && cmd.Rows > 0 && !overtaken() && !s.cfg.Engine.HasTables(set) {
 		if err := s.copyTables(ctx, missingTables{set, base.StoreID(req.Holder)}); err != nil {
 			return nil, status.Errorf(codes.Unavailable, "copy staged rows: %v", err)
 		}
@@ -168,7 +172,7 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 	var refused *shard.BoundaryError
 	err = longjob.Retry{
 		Pauses: ctxutil.Backoff{First: 20 * time.Millisecond, Most: 250 * time.Millisecond},
-		Final:  func(err error) bool { return !errors.As(err, &refused) || !refused.Retry },
+		Final:  func(err error) bool { return !errors.As(err, &refused) || !refused.Retry || overtaken() },
 		GiveUp: func(f *longjob.Failure) bool { return f.Count > 6 },
 	}.Do(ctx, func() error { return s.cfg.Store.Ingest(ctx, set.Shard, &cmd) })
 	if errors.As(err, &refused) {

@@ -298,10 +298,12 @@ func (j *job) fill(ctx context.Context) error {
 		return err
 	}
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "ingesting" })
+	// The leaders of the new shards give out versions above the ceiling (T19). It is seconds ahead of the clock while clients read.
+	above := max(j.floor, j.cfg.Engine.Ceiling())
 	group, ingesting := errgroup.WithContext(ctx)
 	group.SetLimit(j.workers)
 	for _, span := range j.pieces {
-		group.Go(func() error { return (&piece{job: j, span: span, above: j.floor}).restore(ingesting) })
+		group.Go(func() error { return (&piece{job: j, span: span, above: above}).restore(ingesting) })
 	}
 	if err := group.Wait(); err != nil || j.point == nil || j.req.Follow {
 		return err
@@ -461,12 +463,21 @@ func (j *job) presplit(ctx context.Context) error {
 			return err
 		}
 	}
-	if len(j.pieces) > 1 && j.Snapshot().ResumedRows == 0 {
-		ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
-		defer cancel()
-		if err := j.cfg.Scatter(ctx, j.target); err != nil {
-			j.log.Warn("cannot spread the restored shards over the nodes; the placement driver will move them later", "reason", err)
-		}
+	if len(j.pieces) == 1 || j.Snapshot().ResumedRows > 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
+	defer cancel()
+	// A scatter takes its shards from the index, which lags behind the splits.
+	err := j.retry(ctx, func() error {
+		_, err := j.cfg.Locate(ctx, j.target.Start)
+		return err
+	})
+	if err == nil {
+		err = j.cfg.Scatter(ctx, j.target)
+	}
+	if err != nil {
+		j.log.Warn("cannot spread the restored shards over the nodes; the placement driver will move them later", "reason", err)
 	}
 	return nil
 }

@@ -171,6 +171,21 @@ func TestRestoresIntoALiveCluster(t *testing.T) {
 	})
 }
 
+func TestARestoreBesideReadersStagesItsRowsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, clienttest.WithSplits([]byte("m")))
+		time.Sleep(time.Minute) // until the clock has passed the versions of the backup
+		f.wantRows("", 0, 0, 0) // a scan of two shards raises the ceiling
+		time.Sleep(2 * time.Second)
+		p := f.restore(under("a/"), codes.OK)
+		for _, n := range f.Nodes() {
+			if staged := testutil.Sum(t, n.Metrics(), "shardd_restore_staged_bytes_total"); staged != float64(p.Bytes) {
+				t.Errorf("%s has staged %v bytes to restore %d", n, staged, p.Bytes)
+			}
+		}
+	})
+}
+
 func TestARestoreOutlivesItsCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t)
