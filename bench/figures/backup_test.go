@@ -35,8 +35,8 @@ func TestFiguresOfBackups(t *testing.T) {
 	stop := l.Start(t, db, sized(20*time.Millisecond, 100*time.Millisecond))
 	load.alone(db, "warming up")
 	var before, after []int64
-	rates := sized([]string{"0"}, []string{"64MiB", "0"})
-	if publishing() {
+	rates := sized([]string{"0"}, []string{"0", "64MiB"})
+	if publishing() { // only the default
 		rates = rates[:1]
 	}
 	speeds, alone, beside := make([][]float64, len(rates)), make([][]float64, len(rates)), make([][]float64, len(rates))

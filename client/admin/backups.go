@@ -60,9 +60,10 @@ func (c *Client) BackupStatus(ctx context.Context) (*sharddv1.BackupCatalog, err
 }
 
 // WaitBackup waits until a job has ended, and keeps waiting while the cluster is unreachable. The result's state is done, failed
-// or cancelled. If progress is not nil, it is called with the job a few times a second.
+// or cancelled. If progress is not nil, it is called with the job at least a few times a second.
 func (c *Client) WaitBackup(ctx context.Context, id string, progress func(*sharddv1.BackupJob)) (*sharddv1.BackupJob, error) {
-	pauses := ctxutil.Backoff{First: 10 * time.Millisecond, Most: 250 * time.Millisecond}
+	// The pauses grow so slowly that the caller learns of the end within a tenth of the job's time.
+	pauses := ctxutil.Backoff{First: 5 * time.Millisecond, Most: 250 * time.Millisecond, Factor: 1.1}
 	for {
 		catalog, err := c.BackupStatus(ctx)
 		switch i := slices.IndexFunc(catalog.GetJobs(), func(j *sharddv1.BackupJob) bool { return j.Id == id }); {

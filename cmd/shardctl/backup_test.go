@@ -141,7 +141,7 @@ func TestAScheduleKeepsWhatIsNotNamed(t *testing.T) {
 			t.Errorf("a new time has made %v of %v", got, want)
 		}
 		defaults["keep_for_ms"] = 0.0
-		got := set("--cron=@daily --keep=7 --keep-for=0 --incremental=false --continuous=false --full-every=7d --rate=64MiB --start=")
+		got := set("--cron=@daily --keep=7 --keep-for=0 --incremental=false --continuous=false --full-every=7d --rate=0 --start=")
 		if !reflect.DeepEqual(got, defaults) {
 			t.Errorf("with everything named: %v, want %v", got, defaults)
 		}

@@ -58,7 +58,7 @@ func (f *backupFlags) add(c *cobra.Command, args int) {
 	fl.StringVar(&f.keyspace, "keyspace", "", "back up only this keyspace")
 	fl.StringVar(&f.start, "start", "", "first key of the range")
 	fl.StringVar(&f.end, "end", "", "end of the range, exclusive")
-	fl.StringVar(&f.rate, "rate", "64MiB", "bytes per second that each node may read; 0 means no limit")
+	fl.StringVar(&f.rate, "rate", "0", "bytes per second that each node may read; 0 means as fast as client requests allow")
 	fl.BoolVar(&f.incremental, "incremental", false, "build on the newest backup of the same key range at the URL")
 	f.enc.Add(c)
 }
