@@ -117,6 +117,9 @@ func (e *Engine) insert(w *batch.Writes) error {
 	e.gaps.End(turn)
 	e.trackers.End(tracked)
 	e.reader.Heads.NoteDeleted(w.Deleted)
+	if w.DeletesRange {
+		e.shadowed.NoteTombstones(w.Keys)
+	}
 	for _, r := range w.Expired {
 		r.At = e.state.Now()
 		e.expired.Note(r)

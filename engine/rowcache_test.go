@@ -89,7 +89,7 @@ func TestEveryChangeDropsTheRowsThatItChanges(t *testing.T) {
 			{"delete", func(b *Batch) { b.Delete(userKey(1)) }, "", true},
 			{"range", func(b *Batch) { b.DeleteRange(userKey(1), userKey(2)) }, "", true},
 			{"many ranges", func(b *Batch) {
-				for range rowcache.MaxRanges + 1 {
+				for range rowcache.KeptRanges + 1 {
 					b.DeleteRange(userKey(1), userKey(2))
 				}
 			}, "", false},
@@ -221,8 +221,10 @@ func TestTheRowCacheKeepsItsBudgetAndWhatIsReadOften(t *testing.T) {
 		}
 	}
 	commit(t, e, false, func(b *Batch) { b.DeleteRange(userKey(0), userKey(rows+1)) })
-	if got := e.rows.Bytes(); got != 0 {
-		t.Fatalf("%d bytes left", got)
+	for i := range rows {
+		if _, found, _ := rowOf(t, e, userKey(i)); found {
+			t.Fatalf("row %d has outlived the deletion of its range", i)
+		}
 	}
 }
 

@@ -73,6 +73,32 @@ func TestScansOfOverwrittenRowsCauseOneFlush(t *testing.T) {
 	}
 }
 
+func TestRangeTombstonesCauseAFlushBeforeTheySlowReadsDown(t *testing.T) {
+	for _, c := range []struct {
+		name        string
+		first       func(i int) int // row of deletion i
+		least, most int             // deletions up to the flush
+	}{
+		{"of separate prefixes", func(i int) int { return 2 * i }, 100, 2000},
+		{"from the start of a log", func(int) int { return 0 }, 20, 200},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				e := newGrownEngine(t)
+				synctest.Wait()
+				before, n := e.db.Metrics().Flush.Count, 0
+				for ; n <= c.most && e.db.Metrics().Flush.Count == before; n++ {
+					commit(t, e, false, func(b *Batch) { b.DeleteRange(rowKey(c.first(n)), rowKey(2*n+1)) })
+					synctest.Wait()
+				}
+				if n < c.least || n > c.most {
+					t.Errorf("the first flush follows %d deletions, want %d to %d", n, c.least, c.most)
+				}
+			})
+		})
+	}
+}
+
 func TestOldVersionsInTablesCauseNoFlush(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEngine(t)

@@ -102,8 +102,10 @@ func (g *Ingester) exciseAndIngest(files []string, span pebble.KeyRange, extent 
 	if err := g.checkEdges(lsm.Range{Lo: span.Start, Hi: span.End}); err != nil {
 		return err
 	}
-	rows := rowcache.Changes{All: extent == nil}
-	if extent != nil {
+	var rows rowcache.Changes
+	if extent == nil {
+		g.Rows.NoteRange(&rows, []byte{layout.DataStart}, []byte{layout.DataEnd})
+	} else {
 		for _, s := range extent.Spans {
 			if layout.IsDataKey(s.Start) {
 				g.Rows.NoteRange(&rows, s.Start, s.End)

@@ -1,11 +1,12 @@
 // Package rowcache caches frequently read rows, so that a Get costs a copy instead of a look-up through memtables, tables and
 // blob files. It also caches that a key has no row. It never reads or writes the database itself.
 //
-// INVARIANT: a cached row is what Pebble would return now. Each stripe of the cache has a gate. A writer calls Begin, which
+// INVARIANT: a row that Get returns is what Pebble would return now. Each stripe of the cache has a gate. A writer calls Begin, which
 // closes the gates of its rows and drops the rows, then makes its write visible, and then calls End. A reader that misses gets a
 // Ticket with the gate's version before its look-up, and Put admits the row only if the gate has not been closed since. So a
 // reader that has seen one change of a batch never sees an older row of that batch. All commits and ingestions follow this
 // protocol. TestReadersNeverMeetARowOlderThanAnotherOfItsBatch in package engine tests this for commits.
+// Whole ranges have one gate for all stripes, and their rows are dropped when they are next read (ranges.go).
 //
 // While the cache has free space, it admits a row at the first miss. A full cache admits a row at the second miss, so that reads
 // scattered over a large store neither evict hot rows nor create garbage.
@@ -28,8 +29,6 @@ const (
 	rowsPerSeen  = 1 << 10   // bytes of budget per remembered miss
 	// maxKeptHashes is how many changed rows an emptied batch keeps room for.
 	maxKeptHashes = 4 << 10
-	// MaxRanges is up to how many ranges of one batch are told apart: with more of them all rows are dropped.
-	MaxRanges = 8
 )
 
 // Cache is a row cache. It is safe for concurrent use.
@@ -37,6 +36,7 @@ type Cache struct {
 	seed    maphash.Seed
 	stripes []rowStripe // a power of two of them; none: no cache
 	budget  int64       // of one stripe
+	ranges  rangeLog
 	bytes   atomic.Int64
 }
 
@@ -53,15 +53,16 @@ type rowStripe struct {
 	hits, misses uint64
 }
 
-// Row is a cached row. It is immutable except for pos and used, which the stripe's lock guards.
+// Row is a cached row. It is immutable except for pos, ranges and used, which the stripe's lock guards.
 type Row struct {
 	hash   uint64
 	Header layout.ValueHeader
 	data   []byte // key, value
 	keyLen int
-	pos    int  // in the clock
-	used   bool // since the hand passed
-	Absent bool // the key has no row
+	pos    int    // in the clock
+	ranges uint64 // the count of the rangeLog up to which no range has changed the row
+	used   bool   // since the hand passed
+	Absent bool   // the key has no row
 }
 
 // Value returns the user's bytes. The caller must not change them.
@@ -73,9 +74,10 @@ func (r *Row) cost() int64 { return int64(cap(r.data)) + rowOverhead }
 type Ticket struct {
 	hash    uint64
 	version uint64
-	open    bool  // the gate was open
-	again   bool  // an earlier miss of the key is remembered
-	room    int64 // free bytes in the stripe
+	ranges  uint64 // see Row
+	open    bool   // the gate was open
+	again   bool   // an earlier miss of the key is remembered
+	room    int64  // free bytes in the stripe
 }
 
 // New returns a cache that holds at most budget bytes. With a budget of zero or less it holds nothing.
@@ -87,7 +89,9 @@ func New(budget int64) *Cache {
 	for n < maxStripes && budget/(2*n) >= minStripe {
 		n *= 2
 	}
-	return &Cache{seed: maphash.MakeSeed(), budget: budget / n, stripes: make([]rowStripe, n)}
+	c := &Cache{seed: maphash.MakeSeed(), budget: budget / n, stripes: make([]rowStripe, n)}
+	c.ranges.state.Store(&rangeState{})
+	return c
 }
 
 // Bytes returns the size of the cached rows.
@@ -108,17 +112,21 @@ func (c *Cache) Get(key []byte) (*Row, Ticket) {
 	s := c.stripe(hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	ranges := c.ranges.state.Load()
 	if r := s.rows[hash]; r != nil && string(r.data[:r.keyLen]) == string(key) {
-		r.used = true
-		s.hits++
-		return r, Ticket{}
+		if ranges.spares(key, r.ranges) {
+			r.ranges, r.used = ranges.count, true
+			s.hits++
+			return r, Ticket{}
+		}
+		c.dropLocked(s, hash)
 	}
 	s.misses++
-	if s.writers > 0 {
+	if s.writers > 0 || ranges.writers > 0 {
 		return nil, Ticket{}
 	}
 	return nil, Ticket{
-		hash: hash, version: s.version, open: true, again: c.seenBefore(s, hash), room: c.budget - s.bytes,
+		hash: hash, version: s.version, ranges: ranges.count, open: true, again: c.seenBefore(s, hash), room: c.budget - s.bytes,
 	}
 }
 
@@ -149,7 +157,7 @@ func (c *Cache) put(t Ticket, key []byte, h layout.ValueHeader, value []byte, ab
 		return
 	}
 	data := append(append(slices.Grow([]byte(nil), size), key...), value...) // its capacity is what it takes
-	r := &Row{hash: t.hash, Header: h, data: data, keyLen: len(key), Absent: absent}
+	r := &Row{hash: t.hash, Header: h, data: data, keyLen: len(key), ranges: t.ranges, Absent: absent}
 	s := c.stripe(t.hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -204,7 +212,6 @@ func (c *Cache) dropLocked(s *rowStripe, hash uint64) {
 type Changes struct {
 	hashes []uint64
 	ranges [][2]string // [lo, hi) of keys
-	All    bool
 }
 
 // NoteKey adds one row to ch.
@@ -216,11 +223,7 @@ func (c *Cache) NoteKey(ch *Changes, key []byte) {
 
 // NoteRange adds the rows in [lo, hi) to ch.
 func (c *Cache) NoteRange(ch *Changes, lo, hi []byte) {
-	switch {
-	case len(c.stripes) == 0 || ch.All:
-	case len(ch.ranges) == MaxRanges:
-		ch.All, ch.ranges = true, nil
-	default:
+	if len(c.stripes) > 0 {
 		ch.ranges = append(ch.ranges, [2]string{string(lo), string(hi)})
 	}
 }
@@ -230,23 +233,7 @@ func (ch *Changes) Reset() {
 	if ch.hashes = ch.hashes[:0]; cap(ch.hashes) > maxKeptHashes {
 		ch.hashes = nil
 	}
-	ch.ranges, ch.All = nil, false
-}
-
-// wide reports whether the set includes ranges, and not only single keys.
-func (ch *Changes) wide() bool { return ch.All || len(ch.ranges) > 0 }
-
-// has reports whether a row that is in the cache is in a range that changes.
-func (ch *Changes) has(key []byte) bool {
-	if ch.All {
-		return true
-	}
-	for _, r := range ch.ranges {
-		if string(key) >= r[0] && string(key) < r[1] {
-			return true
-		}
-	}
-	return false
+	ch.ranges = nil
 }
 
 // Begin closes the gates of the rows in ch and drops those rows. If the outcome of the write is unknown, never call End.
@@ -259,37 +246,21 @@ func (c *Cache) Begin(ch *Changes) {
 		c.dropLocked(s, hash)
 		s.mu.Unlock()
 	}
-	if !ch.wide() {
-		return
-	}
-	for i := range c.stripes {
-		s := &c.stripes[i]
-		s.mu.Lock()
-		s.writers++
-		s.version++
-		for at := len(s.clock) - 1; at >= 0; at-- { // a row that takes a dropped one's place has been looked at
-			if r := s.clock[at]; ch.has(r.data[:r.keyLen]) {
-				c.dropLocked(s, r.hash)
-			}
-		}
-		s.mu.Unlock()
+	if len(ch.ranges) > 0 {
+		c.ranges.begin(ch.ranges)
 	}
 }
 
-// End opens the gates that begin closed: the change is visible.
+// End opens the gates that Begin has closed: the change is visible.
 func (c *Cache) End(ch *Changes) {
-	open := func(s *rowStripe) {
+	for _, hash := range ch.hashes {
+		s := c.stripe(hash)
 		s.mu.Lock()
 		s.writers--
 		s.mu.Unlock()
 	}
-	for _, hash := range ch.hashes {
-		open(c.stripe(hash))
-	}
-	if ch.wide() {
-		for i := range c.stripes {
-			open(&c.stripes[i])
-		}
+	if len(ch.ranges) > 0 {
+		c.ranges.end()
 	}
 }
 

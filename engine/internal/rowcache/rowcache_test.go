@@ -15,20 +15,24 @@ func TestAnEmptiedBatchKeepsLittle(t *testing.T) {
 	}
 	c.NoteRange(ch, userKey(1), userKey(2))
 	ch.Reset()
-	if cap(ch.hashes) > maxKeptHashes || ch.wide() {
-		t.Fatalf("room for %d rows, ranges %t", cap(ch.hashes), ch.wide())
+	if cap(ch.hashes) > maxKeptHashes || len(ch.ranges) > 0 {
+		t.Fatalf("room for %d rows, %d ranges", cap(ch.hashes), len(ch.ranges))
 	}
 }
 
 func TestARowThatWasLookedUpBeforeAChangeDoesNotComeIn(t *testing.T) {
-	for _, all := range []bool{false, true} {
-		c, key := New(1<<20), userKey(1)
-		ch := Changes{hashes: []uint64{c.hash(key)}, All: all}
+	for _, asRange := range []bool{false, true} {
+		c, key, ch := New(1<<20), userKey(1), Changes{}
+		if asRange {
+			c.NoteRange(&ch, key, userKey(2))
+		} else {
+			c.NoteKey(&ch, key)
+		}
 		tickets := func(when string, open bool) Ticket {
 			t.Helper()
 			_, ticket := c.Get(key)
 			if ticket.open != open {
-				t.Fatalf("%s a change, all %t: open %t", when, all, ticket.open)
+				t.Fatalf("%s a change, range %t: open %t", when, asRange, ticket.open)
 			}
 			return ticket
 		}
@@ -40,12 +44,48 @@ func TestARowThatWasLookedUpBeforeAChangeDoesNotComeIn(t *testing.T) {
 		c.Put(before, key, layout.ValueHeader{}, []byte("old"))
 		c.Put(during, key, layout.ValueHeader{}, []byte("old"))
 		if r, _ := c.Get(key); r != nil {
-			t.Fatalf("all %t: an old row came in", all)
+			t.Fatalf("range %t: an old row came in", asRange)
 		}
 		c.Put(tickets("behind", true), key, layout.ValueHeader{}, []byte("new"))
 		if r, _ := c.Get(key); r == nil || string(r.data[r.keyLen:]) != "new" {
-			t.Fatalf("all %t: the new row did not come in", all)
+			t.Fatalf("range %t: the new row did not come in", asRange)
 		}
+	}
+}
+
+func TestRangesDropTheirOwnRowsAndThoseThatNobodyReads(t *testing.T) {
+	c := New(1 << 20)
+	const hot, deletedFirst, deletedLast, unread = 1, 2, 3, 4
+	cached := func(i int) bool {
+		r, ticket := c.Get(userKey(i))
+		c.PutAbsent(ticket, userKey(i))
+		return r != nil
+	}
+	deleteRanges := func(from, to int) {
+		var ch Changes
+		for i := from; i < to; i++ {
+			c.NoteRange(&ch, userKey(i), userKey(i+1))
+		}
+		c.Begin(&ch)
+		c.End(&ch)
+	}
+	for i := range unread + 1 {
+		cached(i)
+	}
+	for round := range 3 {
+		deleteRanges(deletedFirst, deletedFirst+1)
+		deleteRanges(100, 100+KeptRanges-2)
+		deleteRanges(deletedLast, deletedLast+1)
+		if h, first, last := cached(hot), cached(deletedFirst), cached(deletedLast); !h || first || last {
+			t.Fatalf("round %d: the hot row is cached: %t; the deleted rows: %t, %t", round, h, first, last)
+		}
+	}
+	if cached(unread) {
+		t.Error("a row is trusted although the ranges since its last read are forgotten")
+	}
+	deleteRanges(hot, hot+3*KeptRanges)
+	if kept := len(c.ranges.state.Load().last); cached(hot) || kept != KeptRanges {
+		t.Errorf("after a large batch, %d ranges are kept, or the row of its first range", kept)
 	}
 }
 
