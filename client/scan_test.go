@@ -185,6 +185,63 @@ func TestAMultiGetReturnsOneState(t *testing.T) {
 	})
 }
 
+// startSmallShards returns a client of 40 shards, and their keys. Most shards have up to three small rows, and two have more than a page.
+func startSmallShards(t *testing.T) (*clienttest.Cluster, *client.DB, []string) {
+	var splits [][]byte
+	var keys []string
+	b := client.NewBatch()
+	for shard := range 40 {
+		splits = append(splits, fmt.Appendf(nil, "%02d", shard))
+		for row := range shard % 4 {
+			keys = append(keys, fmt.Sprintf("%02d/%d", shard, row))
+			size := 10
+			if shard%20 == 19 {
+				size = 100 << 10
+			}
+			b.Put([]byte(keys[len(keys)-1]), make([]byte, size))
+		}
+	}
+	c := clienttest.Start(t, clienttest.WithSplits(splits...))
+	db := c.Client(t)
+	succeeds(db.All().Batch(t.Context(), b))(t)
+	return c, db, keys
+}
+
+func TestAScanAsksSmallShardsTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db, keys := startSmallShards(t)
+		backward := slices.Clone(keys)
+		slices.Reverse(backward)
+		for limit := 1; limit <= len(keys); limit += 3 {
+			forth := keysOf(t, db.All().Scan(t.Context(), client.Limit(limit)))
+			back := keysOf(t, db.All().Scan(t.Context(), client.Limit(limit), client.Reverse()))
+			if forth != strings.Join(keys[:limit], "") || back != strings.Join(backward[:limit], "") {
+				t.Fatalf("limit %d: %s, and in reverse %s", limit, forth, back)
+			}
+		}
+
+		const latency = 10 * time.Millisecond
+		c.SetLatency(latency)
+		began := time.Now()
+		if got, trips := keysOf(t, db.All().Scan(t.Context())), time.Since(began)/(2*latency); got != strings.Join(keys, "") || trips > 15 {
+			t.Errorf("%d round trips for %s", trips, got)
+		}
+
+		var got []string
+		for row, err := range db.All().Scan(t.Context()) {
+			testutil.Must(t, err)
+			got = append(got, string(row.Key))
+			if len(got)%8 == 0 { // in a shard that may have been asked already
+				c.Split(t, []byte(keys[min(len(got)+3, len(keys)-1)]+"x"))
+				succeeds(db.All().Put(t.Context(), []byte(keys[len(got)]+"y"), nil))(t)
+			}
+		}
+		if !slices.Equal(got, keys) {
+			t.Errorf("during splits and puts: %v", got)
+		}
+	})
+}
+
 func TestReadsOfOneShardCauseNoSyncAndNoEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startSkewed(t, 0)

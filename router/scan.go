@@ -102,7 +102,7 @@ func (r *Router) pages(ctx context.Context, lo, hi []byte, o ScanOptions) (next 
 		return w.next, w.stop
 	}
 	c := newCursor(r, lo, hi, o)
-	return func() (page, error) { return c.fetch(ctx) }, func() {}
+	return func() (page, error) { return c.fetch(ctx) }, c.close
 }
 
 func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
@@ -130,6 +130,9 @@ type cursor struct {
 	tentative bool   // see wire.Op.Tentative
 	named     bool   // the whole range of the scan names a keyspace
 	when      when
+
+	shardsPerPage int        // expected, or 0 within a shard
+	ahead         []*request // in the order of the scan; see scanahead.go
 }
 
 type page struct {
@@ -161,10 +164,13 @@ func (p *page) all(yield func(wire.Row) bool) {
 // fetch reads the next page and moves the cursor behind it. A shard that was split since the last page is found by its
 // new descriptors: the cursor is a key, not a place in a shard.
 func (c *cursor) fetch(ctx context.Context) (p page, err error) {
-	if c.o.past != nil && c.o.Follower {
-		p, err = c.fetchAtFollower(ctx)
-	} else {
+	switch {
+	case c.o.past == nil:
 		p, err = c.fetchPage(ctx)
+	case c.o.Follower:
+		p, err = c.fetchAtFollower(ctx)
+	default:
+		p, err = c.fetchAhead(ctx)
 	}
 	if cut := c.o.Cutoff; err == nil && cut != nil && !p.last && !time.Now().Before(cut.At) {
 		cut.Left, p.last = p.at, true
@@ -174,11 +180,22 @@ func (c *cursor) fetch(ctx context.Context) (p page, err error) {
 
 // fetchPage is fetch with one request, and without the cutoff.
 func (c *cursor) fetchPage(ctx context.Context) (page, error) {
-	req := request{clip: true, reverse: c.o.Reverse, lo: c.lo, hi: c.hi}
-	op := wire.Op{Code: wire.OpScan, Key: c.lo, Value: c.hi, Named: c.named}
-	op.Arg = wire.ScanArg(uint32(min(c.left, math.MaxUint32)), c.pageBytes)
+	req := request{clip: true, lo: c.lo, hi: c.hi}
+	c.ask(ctx, &req, c.pageBytes)
+	c.r.run(ctx, &req)
+	defer c.r.release(&req)
+	if req.err != nil {
+		return page{}, req.err
+	}
+	return c.take(&req)
+}
+
+// ask prepares the request for the first page of its range.
+func (c *cursor) ask(ctx context.Context, req *request, pageBytes uint32) {
+	op := wire.Op{Code: wire.OpScan, Key: req.lo, Value: req.hi, Named: c.named}
+	op.Arg = wire.ScanArg(uint32(min(c.left, math.MaxUint32)), pageBytes)
 	if c.left == math.MaxInt {
-		op.Arg = wire.ScanArg(0, c.pageBytes)
+		op.Arg = wire.ScanArg(0, pageBytes)
 	}
 	if c.o.Reverse {
 		op.Flags |= wire.FlagReverse
@@ -196,12 +213,11 @@ func (c *cursor) fetchPage(ctx context.Context) (page, error) {
 	c.when.set(&op)
 	c.o.ReadMode.Set(&op)
 	req.asked.spin = c.spin
-	c.r.prepare(ctx, &req, op)
-	c.r.run(ctx, &req)
-	defer c.r.release(&req)
-	if req.err != nil {
-		return page{}, req.err
-	}
+	c.r.prepare(ctx, req, op)
+}
+
+// take returns the page of a response, and moves the cursor behind it.
+func (c *cursor) take(req *request) (page, error) {
 	if req.answer.Code == wire.ConditionFailed {
 		return page{}, historyLost(&req.answer)
 	}
@@ -211,7 +227,7 @@ func (c *cursor) fetchPage(ctx context.Context) (page, error) {
 			return page{}, err
 		}
 	}
-	stamps, opening := req.answer.CutTrailer(&op)
+	stamps, opening := req.answer.CutTrailer(&req.call.op)
 	found, next := req.answer.Page()
 	rows, lastKey, n, err := walk(found, c.left)
 	switch {
@@ -233,6 +249,12 @@ func (c *cursor) fetchPage(ctx context.Context) (page, error) {
 	}
 	c.left -= p.n
 	more := req.answer.Flags&wire.FlagMore != 0
+	if len(rows) < len(found) { // it was asked for while more rows were left
+		more, next = true, nil
+	}
+	if c.shardsPerPage = 0; !more {
+		c.expectAfter(&p)
+	}
 	switch {
 	case c.o.Reverse && more && len(next) > 0 && !bytes.Equal(next, lastKey):
 		c.hi = successor(next)

@@ -138,6 +138,7 @@ func (w *wide) start() {
 // run reads a leg to its end.
 func (w *wide) run(l *leg) {
 	defer close(l.pages)
+	defer l.c.close()
 	for {
 		w.room.take(w.ctx, l, w.most) // without room the context has ended, and fetch says so
 		p, err := l.c.fetch(w.ctx)

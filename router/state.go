@@ -180,6 +180,7 @@ func (r *Router) Confirm(ctx context.Context, s *State) error {
 	}
 	c := newCursor(r, first.Key, first.End, ScanOptions{KeysOnly: true, Limit: int(first.Rows) + 1, past: r.pastOf(s), due: s.Due})
 	c.named = s.Span.NamesKeyspace()
+	defer c.close()
 	var again Read
 	for last := false; !last; {
 		p, err := c.fetch(ctx)
