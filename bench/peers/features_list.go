@@ -42,6 +42,7 @@ type (
 	}
 	prefixDeleter interface {
 		batcher
+		scanner
 		deletePrefix(ctx context.Context, prefix string) error
 	}
 	// creator puts a key on the condition that it is absent.
@@ -312,6 +313,7 @@ func adjacentBatches(ctx context.Context, api batcher, s *rowSide) (operation, e
 	return func(int) error { return api.batch(ctx, t.keys(rand.IntN(t.rows-n), n), t.value) }, nil
 }
 
+// prefixDeletions reads after each deletion, because reads pay for range tombstones.
 func prefixDeletions(ctx context.Context, api prefixDeleter, s *rowSide) (operation, error) {
 	n := s.draw("keys", between{10, 100})
 	return func(int) error {
@@ -319,7 +321,10 @@ func prefixDeletions(ctx context.Context, api prefixDeleter, s *rowSide) (operat
 		if err := api.batch(ctx, own.keys(0, n), s.table.value); err != nil {
 			return err
 		}
-		return api.deletePrefix(ctx, own.prefix())
+		if err := api.deletePrefix(ctx, own.prefix()); err != nil {
+			return err
+		}
+		return wanting(0)(api.scan(ctx, own.key(0), own.key(n), false))
 	}, nil
 }
 
