@@ -141,13 +141,14 @@ type page struct {
 	last bool   // nothing follows
 	at   []byte // the bound of what is left
 
-	asked   wire.Span // of the shard
-	opening wire.Opening
-	stamps  wire.Stamps
-	lag     wire.Lag
-	flags   uint8
-	node    uint32
-	guard   Read // see fetchTracked
+	expiring bool      // a row has an expiry
+	asked    wire.Span // of the shard
+	opening  wire.Opening
+	stamps   wire.Stamps
+	lag      wire.Lag
+	flags    uint8
+	node     uint32
+	guard    Read // see fetchTracked
 }
 
 // all iterates over the rows.
@@ -229,29 +230,29 @@ func (c *cursor) take(req *request) (page, error) {
 	}
 	stamps, opening := req.answer.CutTrailer(&req.call.op)
 	found, next := req.answer.Page()
-	rows, lastKey, n, err := walk(found, c.left)
+	p, lastKey, err := walk(found, c.left)
 	switch {
 	case err != nil:
-	case n > 0 && (bytes.Compare(lastKey, lo) < 0 || bytes.Compare(lastKey, hi) >= 0):
+	case p.n > 0 && (bytes.Compare(lastKey, lo) < 0 || bytes.Compare(lastKey, hi) >= 0):
 		err = fmt.Errorf("row %q outside [%q, %q)", lastKey, lo, hi)
 	case len(next) > 0 && (bytes.Compare(next, lo) < 0 || bytes.Compare(next, hi) >= 0):
 		err = fmt.Errorf("it ended at %q, outside [%q, %q)", next, lo, hi)
-	case n == 0 && len(next) == 0 && req.answer.Flags&wire.FlagMore != 0:
+	case p.n == 0 && len(next) == 0 && req.answer.Flags&wire.FlagMore != 0:
 		err = fmt.Errorf("an empty page claims that more rows follow")
 	}
 	if err != nil {
 		req.fail(ErrUnavailable, fmt.Errorf("%s sent a bad page: %w", req.store, err))
 		return page{}, req.err
 	}
-	p := page{rows: rows, n: n, asked: wire.Span{Start: lo, End: hi}, opening: opening, stamps: stamps}
-	if c.o.due != 0 {
+	more := req.answer.Flags&wire.FlagMore != 0
+	if len(p.rows) < len(found) { // it was asked for while more rows were left
+		more, next = true, nil
+	}
+	p.asked, p.opening, p.stamps = wire.Span{Start: lo, End: hi}, opening, stamps
+	if c.o.due != 0 && p.expiring {
 		p.dropExpired(c.o.due, c.o.Expiry)
 	}
 	c.left -= p.n
-	more := req.answer.Flags&wire.FlagMore != 0
-	if len(rows) < len(found) { // it was asked for while more rows were left
-		more, next = true, nil
-	}
 	if c.shardsPerPage = 0; !more {
 		c.expectAfter(&p)
 	}
@@ -277,17 +278,18 @@ func (c *cursor) take(req *request) (page, error) {
 	return p, nil
 }
 
-// walk checks the rows of a page and returns at most most of them, the last key and their number.
-func walk(payload []byte, most int) (rows, lastKey []byte, n int, err error) {
+// walk checks encoded rows, and returns a page with at most most of them, and its last key.
+func walk(payload []byte, most int) (p page, lastKey []byte, err error) {
 	var row wire.Row
 	b := payload
-	for len(b) > 0 && n < most {
+	for ; len(b) > 0 && p.n < most; p.n++ {
 		if b, err = wire.DecodeRow(b, &row); err != nil {
-			return nil, nil, 0, err
+			return page{}, nil, err
 		}
-		n++
+		p.expiring = p.expiring || row.Expiry != 0
 	}
-	return payload[:len(payload)-len(b)], row.Key, n, nil
+	p.rows = payload[:len(payload)-len(b)]
+	return p, row.Key, nil
 }
 
 // successor returns the smallest routing key above k that the limits allow.

@@ -105,8 +105,8 @@ func (w *wide) next() (page, error) {
 		}
 		if w.o.Limit > 0 {
 			if p.n >= w.left {
-				p.rows, _, _, _ = walk(p.rows, w.left) // fetch has walked it
-				p.last = true
+				wanted, _, _ := walk(p.rows, w.left) // fetch has walked it
+				p.rows, p.last = wanted.rows, true
 			}
 			w.left -= p.n
 		}

@@ -228,13 +228,6 @@ func (c *cursor) fetchAtFollower(ctx context.Context) (page, error) {
 
 // dropExpired removes the rows of a page that have expired by a time, and their expiries unless keep is true.
 func (p *page) dropExpired(due uint64, keep bool) {
-	changes := false
-	for row := range p.all {
-		changes = changes || (row.Expiry != 0 && (!keep || row.Expiry <= due))
-	}
-	if !changes {
-		return
-	}
 	rows := make([]byte, 0, len(p.rows))
 	for row := range p.all {
 		if row.Expiry != 0 && row.Expiry <= due {

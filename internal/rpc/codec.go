@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"bytes"
 	"fmt"
 
 	"google.golang.org/grpc/encoding"
@@ -66,8 +67,17 @@ func (codec) Unmarshal(data mem.BufferSlice, v any) error {
 			return nil
 		}
 	}
-	f.Bytes = data.Materialize()
+	f.Bytes = join(data)
 	return nil
+}
+
+// join is data.Materialize, but does not clear the memory first.
+func join(data mem.BufferSlice) []byte {
+	parts := make([][]byte, 0, 16)
+	for _, d := range data {
+		parts = append(parts, d.ReadOnlyData())
+	}
+	return bytes.Join(parts, nil)
 }
 
 func messageOf(v any) (proto.Message, error) {

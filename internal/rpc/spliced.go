@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 
@@ -65,11 +64,7 @@ func (s *Spliced) marshal() (mem.BufferSlice, error) {
 }
 
 func (s *Spliced) unmarshal(data mem.BufferSlice) error {
-	frames := make([][]byte, len(data))
-	for i, d := range data {
-		frames[i] = d.ReadOnlyData()
-	}
-	b := bytes.Join(frames, nil) // unlike Materialize, it does not clear the memory first
+	b := join(data)
 	var others []byte
 	for s.Parts = nil; len(b) > 0; {
 		field, kind, n := protowire.ConsumeField(b)
