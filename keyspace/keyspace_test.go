@@ -244,3 +244,27 @@ func TestAGetNeverReturnsAnOlderValueForALostVersion(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyAShortListOfOverwrittenKeysIsCached(t *testing.T) {
+	testkeyspace.Run(t, func(t *testing.T, f *testkeyspace.Fixture) {
+		value := strings.Repeat("v", 1000)
+		for range 4 {
+			f.PutMany(1100, func(i int) string { return fmt.Sprintf("a%04d", i) }, value)
+		}
+		f.PutMany(5000, func(i int) string { return fmt.Sprint("b", i) }, value) // displaces the cached versions
+		rowsForList := func(from, to int) int {
+			before := f.RowsRead(rows.TableVersions)
+			resp, err := f.Range(testKeyspace, &etcdpb.RangeRequest{Key: fmt.Appendf(nil, "a%04d", from), RangeEnd: fmt.Appendf(nil, "a%04d", to)})
+			if f.Must(err); len(resp.Kvs) != to-from || string(resp.Kvs[to-from-1].Value) != value {
+				t.Fatalf("a list has %d of %d keys, or a wrong value", len(resp.Kvs), to-from)
+			}
+			return f.RowsRead(rows.TableVersions) - before
+		}
+		if first, second := rowsForList(0, 100), rowsForList(0, 100); second >= first {
+			t.Errorf("a short list has read %d version rows, and then %d", first, second)
+		}
+		if first, second := rowsForList(100, 1100), rowsForList(100, 1100); second != first {
+			t.Errorf("a long list has read %d version rows, and then %d", first, second)
+		}
+	})
+}

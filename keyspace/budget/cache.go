@@ -25,6 +25,9 @@ func NewCache[K comparable, V any](bytes int) *Cache[K, V] {
 	return &Cache[K, V]{limit: bytes / 2, young: map[K]cached[V]{}}
 }
 
+// IsMinor reports whether so many items, which have so many bytes together, would take at most an eighth of the cache.
+func (c *Cache[K, V]) IsMinor(items, bytes int) bool { return items*ItemOverhead+bytes <= c.limit/4 }
+
 func (c *Cache[K, V]) Get(key K) (V, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -116,14 +116,15 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 			missing = append(missing, e)
 		}
 	}
-	many := len(missing) >= scanVersionsFrom
-	if many && slices.IsSortedFunc(missing, func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) }) {
+	if len(missing) >= scanVersionsFrom && slices.IsSortedFunc(missing, func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) }) {
 		if err := r.scanVersions(ctx, missing); err != nil {
 			return err
 		}
 	}
+	var costly []*rows.Entry // each takes a read of its own
 	for _, e := range missing {
 		if !e.Loaded {
+			costly = append(costly, e)
 			unscanned.Rows, unscanned.Bytes = unscanned.Rows+1, unscanned.Bytes+int(e.Size)
 		}
 	}
@@ -132,7 +133,7 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 	}
 	// A version never changes, so the nearest replica may serve it however far behind it is. The leader has the rest.
 	for _, mode := range []router.ReadMode{rows.AnyAge, rows.AtLeader} {
-		if err := r.getVersions(ctx, mode, missing); err != nil {
+		if err := r.getVersions(ctx, mode, costly); err != nil {
 			return err
 		}
 	}
@@ -143,7 +144,9 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 		if err := r.loadChunks(ctx, e); err != nil {
 			return err
 		}
-		if !many { // a list would displace the versions that are read often
+	}
+	if r.cache.IsMinor(unscanned.Rows, unscanned.Bytes) { // a long list would displace the versions that are read often
+		for _, e := range costly {
 			r.rememberCopy(e)
 		}
 	}
