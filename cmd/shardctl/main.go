@@ -33,7 +33,7 @@ func main() {
 		debug.SetGCPercent(200) // a command on a few keys then ends before the first GC cycle, which would take a fifth of its CPU time
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
-	code := cli.Execute(ctx, newRoot(os.Getenv, env.Network{}), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
+	code := cli.Execute(ctx, newRoot(os.Getenv, env.Network{}, os.Args[1:]...), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
 	stop()
 	os.Exit(code)
 }
@@ -60,7 +60,9 @@ Next, without a cluster:  shardd start --data-dir data/first 2>shardd.log &
 Next, with one:           shardctl status --endpoints HOST:PORT
 `
 
-func newRoot(getenv func(string) string, nw env.Network) *cobra.Command {
+// newRoot returns the tree of commands. If the arguments begin with a command, it leaves out the groups after that command's, because
+// building them would take a tenth of the time of a get.
+func newRoot(getenv func(string) string, nw env.Network, args ...string) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "shardctl",
 		Short: "Create, inspect and use a Shardd cluster",
@@ -88,11 +90,16 @@ Exit codes:
 		Version: cli.ReadVersion().String(),
 	}
 	o := env.New(root, getenv, nw)
+	found := false
 	for _, g := range groups {
 		root.AddGroup(&cobra.Group{ID: g.id, Title: g.title})
+		if found {
+			continue
+		}
 		for _, c := range g.commands(o) {
 			c.GroupID = g.id
 			root.AddCommand(c)
+			found = found || len(args) > 0 && args[0] == c.Name()
 		}
 	}
 	root.SetHelpCommandGroupID("env")

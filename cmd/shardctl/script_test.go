@@ -36,7 +36,7 @@ func runScript(t *testing.T, file string, nw env.Network, vars map[string]string
 			input, args = ts.ReadFile(name), args[:len(args)-1]
 		}
 		var out, errOut locked
-		code = cli.Execute(t.Context(), newRoot(ts.Getenv, nw), args[1:], strings.NewReader(input), &out, &errOut)
+		code = cli.Execute(t.Context(), newRoot(ts.Getenv, nw, args[1:]...), args[1:], strings.NewReader(input), &out, &errOut)
 		return code, out.b.String(), errOut.b.String()
 	}
 	show := func(ts *testscript.TestScript, stdout, stderr string) {

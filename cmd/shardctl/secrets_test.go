@@ -165,7 +165,7 @@ func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
 			var out bytes.Buffer
 			all := map[string]string{"SHARDCTL_ENDPOINTS": at, "SHARDCTL_CONFIG": os.DevNull}
 			maps.Copy(all, env)
-			code := cli.Execute(t.Context(), newRoot(func(name string) string { return all[name] }, networkOf(s.Dial)), args, strings.NewReader(""), &out, &out)
+			code := cli.Execute(t.Context(), newRoot(func(name string) string { return all[name] }, networkOf(s.Dial), args...), args, strings.NewReader(""), &out, &out)
 			fmt.Fprintf(&said, "\n--- exit code %d\n%s", code, out.Bytes())
 			if code != want {
 				t.Errorf("%.200q: exit code %d, want %d: %s", args, code, want, pki.Redact(out.String()))
