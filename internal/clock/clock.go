@@ -3,11 +3,7 @@
 // The package also turns stored times into ages (ages.go), and finds the time on which most nodes agree (agreed.go).
 package clock
 
-import (
-	"time"
-
-	"golang.org/x/sys/unix"
-)
+import "time"
 
 // Clock is injected wherever time decides something.
 type Clock interface {
@@ -16,21 +12,6 @@ type Clock interface {
 	// Wall is the calendar time.
 	Wall() time.Time
 }
-
-type system struct{}
-
-// System reads the boot and the wall clock of the machine.
-func System() Clock { return system{} }
-
-func (system) Boot() time.Duration {
-	var ts unix.Timespec
-	if err := readBoot(&ts); err != nil {
-		panic("clock: the boot clock: " + err.Error()) // every supported kernel has it
-	}
-	return time.Duration(ts.Nano())
-}
-
-func (system) Wall() time.Time { return time.Now() }
 
 type process struct{ start time.Time }
 
@@ -43,7 +24,7 @@ func (process) Wall() time.Time       { return time.Now() }
 // began is when the machine booted. Periodic work is aligned to this time, so that an idle machine wakes once for all its
 // timers and processes; waking is nearly all that an idle process costs. Different machines boot at different times, so they
 // do not all send at once.
-var began = time.Now().Add(-System().Boot())
+var began = time.Now().Add(-exactBoot())
 
 // UntilAligned returns how long it is until the next multiple of d since the machine began: more than 0, at most d. What comes
 // less often than once a minute need not be in step: d itself.
