@@ -81,7 +81,7 @@ func goEdits() []Edit {
 func moduleEdits() []Edit {
 	return []Edit{
 		{"internal/test/replay/run.go", "const Patched = false", "const Patched = true"},
-		{"internal/clock/clock.go", "time.Now().Add(-System().Boot())", "time.Now()"},
+		{"internal/clock/clock.go", "time.Now().Add(-exactBoot())", "time.Now()"},
 		{"node/usage.go", "&u); err != nil", "&u); err != nil || true"},
 		{"node/usage.go", "s[0].Value.Uint64()", "0"},
 	}
