@@ -298,7 +298,7 @@ func (j *job) fill(ctx context.Context) error {
 		return err
 	}
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "ingesting" })
-	// The leaders of the new shards give out versions above the ceiling (T19). It is seconds ahead of the clock while clients read.
+	// The leaders of the new shards give out versions above the ceiling (T19). While clients read, the ceiling is seconds ahead of the clock.
 	above := max(j.floor, j.cfg.Engine.Ceiling())
 	group, ingesting := errgroup.WithContext(ctx)
 	group.SetLimit(j.workers)
@@ -463,12 +463,12 @@ func (j *job) presplit(ctx context.Context) error {
 			return err
 		}
 	}
-	if len(j.pieces) == 1 || j.Snapshot().ResumedRows > 0 {
+	if len(j.pieces) <= 1 || j.Snapshot().ResumedRows > 0 {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
 	defer cancel()
-	// A scatter takes its shards from the index, which lags behind the splits.
+	// The index of shards lags behind the splits. Scatter fails while it has no shard at the start of the target.
 	err := j.retry(ctx, func() error {
 		_, err := j.cfg.Locate(ctx, j.target.Start)
 		return err

@@ -171,7 +171,7 @@ func TestRestoresIntoALiveCluster(t *testing.T) {
 	})
 }
 
-func TestARestoreBesideReadersStagesItsRowsOnce(t *testing.T) {
+func TestARestoreDuringReadsStagesItsRowsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, clienttest.WithSplits([]byte("m")))
 		time.Sleep(time.Minute) // until the clock has passed the versions of the backup
