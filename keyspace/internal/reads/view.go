@@ -255,5 +255,5 @@ func (v *View) load(ctx context.Context, entries []*rows.Entry) error {
 	if err := v.memory.Take(v.from.Memory, size); err != nil {
 		return err
 	}
-	return v.from.Versions.LoadValues(ctx, entries)
+	return v.from.Versions.LoadResponse(ctx, entries)
 }

@@ -102,7 +102,31 @@ const (
 
 // LoadValues sets the meta and the value of entries that have a key and a position. The entries must belong to the caller. It
 // fails with rows.ErrVersionMissing if the sweep has deleted one of the versions.
+//
+// It caches only a few values. The pages of an export or of a long list would displace the versions that are read often.
 func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
+	costly, err := r.load(ctx, entries)
+	if len(costly) < scanVersionsFrom {
+		r.rememberCopies(costly)
+	}
+	return err
+}
+
+// LoadResponse is LoadValues for all values of a response. It caches those that a scan could not read, unless they are too many.
+func (r *Reader) LoadResponse(ctx context.Context, entries []*rows.Entry) error {
+	costly, err := r.load(ctx, entries)
+	size := 0
+	for _, e := range costly {
+		size += len(e.Key) + len(e.Value)
+	}
+	if r.cache.IsMinor(len(costly), size) {
+		r.rememberCopies(costly)
+	}
+	return err
+}
+
+// load is LoadValues without caching. If it succeeds, it returns the entries that have each taken a read of their own.
+func (r *Reader) load(ctx context.Context, entries []*rows.Entry) (costly []*rows.Entry, _ error) {
 	var missing []*rows.Entry
 	var unscanned scanqueue.Result
 	for _, e := range entries {
@@ -118,10 +142,9 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 	}
 	if len(missing) >= scanVersionsFrom && slices.IsSortedFunc(missing, func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) }) {
 		if err := r.scanVersions(ctx, missing); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	var costly []*rows.Entry // each takes a read of its own
 	for _, e := range missing {
 		if !e.Loaded {
 			costly = append(costly, e)
@@ -129,28 +152,23 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 		}
 	}
 	if err := r.awaitTurn(ctx, unscanned); err != nil {
-		return err
+		return nil, err
 	}
 	// A version never changes, so the nearest replica may serve it however far behind it is. The leader has the rest.
 	for _, mode := range []router.ReadMode{rows.AnyAge, rows.AtLeader} {
 		if err := r.getVersions(ctx, mode, costly); err != nil {
-			return err
+			return nil, err
 		}
 	}
 	for _, e := range missing {
 		if !e.Loaded {
-			return rows.ErrVersionMissing
+			return nil, rows.ErrVersionMissing
 		}
 		if err := r.loadChunks(ctx, e); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	if r.cache.IsMinor(unscanned.Rows, unscanned.Bytes) { // a long list would displace the versions that are read often
-		for _, e := range costly {
-			r.rememberCopy(e)
-		}
-	}
-	return nil
+	return costly, nil
 }
 
 // LoadScattered is LoadValues for small values of unrelated keys. It caches nothing, and leaves an entry unloaded if the nearest
@@ -168,9 +186,11 @@ func (r *Reader) LoadScattered(ctx context.Context, entries []*rows.Entry) error
 	return err
 }
 
-func (r *Reader) rememberCopy(e *rows.Entry) {
-	if len(e.Value) <= maxCachedValue && !r.tentative {
-		r.Remember(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
+func (r *Reader) rememberCopies(entries []*rows.Entry) {
+	for _, e := range entries {
+		if len(e.Value) <= maxCachedValue && !r.tentative {
+			r.Remember(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
+		}
 	}
 }
 
@@ -196,9 +216,7 @@ func (r *Reader) loadInTurn(ctx context.Context, entries []*rows.Entry) error {
 	if err := r.LoadValues(ctx, missing); err != nil {
 		return err
 	}
-	for _, e := range missing {
-		r.rememberCopy(e)
-	}
+	r.rememberCopies(missing)
 	return nil
 }
 
