@@ -76,11 +76,12 @@ func TestScansOfOverwrittenRowsCauseOneFlush(t *testing.T) {
 func TestRangeTombstonesCauseAFlushBeforeTheySlowReadsDown(t *testing.T) {
 	for _, c := range []struct {
 		name        string
-		first       func(i int) int // row of deletion i
-		least, most int             // deletions up to the flush
+		rows        func(i int) [2]int // of deletion i
+		least, most int                // deletions up to the flush
 	}{
-		{"of separate prefixes", func(i int) int { return 2 * i }, 100, 2000},
-		{"from the start of a log", func(int) int { return 0 }, 20, 200},
+		{"of separate prefixes", func(i int) [2]int { return [2]int{2 * i, 2*i + 1} }, 100, 2000},
+		{"of one prefix", func(int) [2]int { return [2]int{0, 1} }, 100, 2000},
+		{"from the start of a log", func(i int) [2]int { return [2]int{0, i + 1} }, 20, 100},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -88,7 +89,7 @@ func TestRangeTombstonesCauseAFlushBeforeTheySlowReadsDown(t *testing.T) {
 				synctest.Wait()
 				before, n := e.db.Metrics().Flush.Count, 0
 				for ; n <= c.most && e.db.Metrics().Flush.Count == before; n++ {
-					commit(t, e, false, func(b *Batch) { b.DeleteRange(rowKey(c.first(n)), rowKey(2*n+1)) })
+					commit(t, e, false, func(b *Batch) { b.DeleteRange(rowKey(c.rows(n)[0]), rowKey(c.rows(n)[1])) })
 					synctest.Wait()
 				}
 				if n < c.least || n > c.most {

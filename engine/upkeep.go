@@ -123,9 +123,10 @@ func (f storeFollower) flushBytes(m *pebble.Metrics) int64 {
 }
 
 // WantsFlush implements wal.Sizes. Pins may keep each flushed memtable, however empty it is. Faster scans must not cost a reader its
-// pin, so they get only half of that memory.
+// pin, so they get only half of that memory. Nor must they add to the work of compactions that are behind.
 func (f storeFollower) WantsFlush(m *pebble.Metrics) bool {
-	return f.e.shadowed.TakeDue() && m.MemTable.Size+m.MemTable.ZombieSize <= f.memTablesLimit()/2
+	affordable := m.MemTable.Size+m.MemTable.ZombieSize <= f.memTablesLimit()/2 && m.Levels[0].Sublevels <= 2*usualSublevels
+	return f.e.shadowed.TakeDue() && affordable
 }
 
 // startUpkeep starts the loops that reclaim space, repair, convert and scrub. They end when they are cancelled or the store fails.

@@ -134,7 +134,7 @@ func (b *Batch) DeleteRange(lo, hi []byte) {
 		return
 	}
 	if len(hi) == len(lo)+1 && hi[len(lo)] == 0 && string(hi[:len(lo)]) == string(lo) {
-		b.Delete(lo) // one key: this avoids a scan of the row cache, and a range tombstone that slows reads
+		b.Delete(lo) // one key: this avoids a range tombstone, which slows reads
 		return
 	}
 	b.w.DeleteRange(lo, hi)

@@ -14,13 +14,14 @@ import (
 // the old versions would cost as much as ten steps, and Pebble has none for reverse scans. A flush drops them for good.
 //
 // Nobody knows whether more scans will come. So pages add up the steps that a flush would have saved them, and the flush is due once
-// these have cost as much as it does. Early flushes thus never take more time than scans have lost, and a single export causes none.
+// these have cost as much as it does. Flushes for scans thus never take more time than scans have lost, and a single export causes none.
 //
 // Each level of tables has at most one version of a key. Only the steps beyond that are counted, so a deep store is not flushed in vain.
 //
 // Range tombstones in the memtable cost steps too. After each new one, the next read of any key has Pebble fragment all of them again,
-// while other reads wait. That takes a step for each tombstone, and one for each pair that overlaps. A log that is trimmed from its start
-// makes all pairs overlap, and a get then takes 20 ms after a thousand trims. Each new tombstone is charged as if a read followed.
+// while other reads wait. That takes a step for each tombstone, and one for each pair that overlaps in part. If a log is trimmed from its
+// start, all pairs overlap, and a get takes 20 ms after a thousand trims. Nearly every part of the engine reads, so each new tombstone is
+// charged as if a read followed. If none does, the default sizes waste at most one flush for a hundred tombstones.
 type Shadowed struct {
 	// Wake is called when a flush becomes due. It must not block. Set it before the first read.
 	Wake func()
@@ -34,7 +35,7 @@ type Shadowed struct {
 
 	tombstones struct {
 		sync.Mutex
-		spans [][2]string // since steps was last reset; at most the square root of twice the price
+		spans [][2]string // since the last restart; their number is at most the square root of twice the price
 		steps int64       // to fragment them once
 	}
 }
@@ -86,12 +87,14 @@ func (s *Shadowed) addTombstone(lo, hi string) int64 {
 	t := &s.tombstones
 	t.Lock()
 	defer t.Unlock()
-	t.spans = append(t.spans, [2]string{lo, hi})
+	span := [2]string{lo, hi}
 	for _, other := range t.spans {
-		if lo < other[1] && other[0] < hi {
+		if lo < other[1] && other[0] < hi && other != span {
 			t.steps++
 		}
 	}
+	t.spans = append(t.spans, span)
+	t.steps++
 	return t.steps
 }
 

@@ -11,8 +11,8 @@ const KeptRanges = 256
 // rangeLog lists the latest ranges that have changed as a whole, as by a range deletion or an ingestion.
 //
 // The cache has no order of keys. To drop the rows of a range at once, each deletion of a few keys would have to visit all cached rows,
-// which takes milliseconds. So the rows stay, and each notes how far it has been compared with this log. A Get makes up for the rest, and
-// drops a row that a range contains. It also drops a row that nobody has read during the last KeptRanges changes.
+// which takes milliseconds. So the rows stay, and each notes how far it has been compared with this log. Get compares it with the newer ranges,
+// and drops it if one contains it. Get also drops a row that nobody has read during the last KeptRanges changes.
 type rangeLog struct {
 	mu    sync.Mutex // of writers
 	state atomic.Pointer[rangeState]
