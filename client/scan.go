@@ -51,13 +51,15 @@ func Prefetch() ScanOption { return scanOption(func(o *router.ScanOptions) { o.P
 // rows that are read ahead. Parallel speeds up long scans, but with a small Limit most of the rows read ahead are discarded.
 func Parallel(n int) ScanOption { return scanOption(func(o *router.ScanOptions) { o.Parallel = n }) }
 
-// Budget bounds the rows that a Parallel scan reads ahead, in bytes. Default 8 MiB. It may be exceeded by one page.
+// Budget bounds the rows that a scan reads ahead, with Parallel or in small shards, in bytes. Default 8 MiB. It may be exceeded
+// by one page.
 func Budget(bytes int) ScanOption {
 	return scanOption(func(o *router.ScanOptions) { o.Budget = bytes })
 }
 
 // Scan iterates over the rows of the Range in key order. It fetches pages of limited size on demand, or in advance with Prefetch
-// and Parallel. All rows are of one state, with the guarantee of Read, unless the scan has the option Latest or Stale.
+// and Parallel. It reads several small shards at once.
+// All rows are of one state, with the guarantee of Read, unless the scan has the option Latest or Stale.
 //
 // The nodes keep that state until the loop ends. If they lose rows that the scan still needs, it fails with ErrSnapshotLost. A new scan
 // with After then continues with newer rows.

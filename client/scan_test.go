@@ -222,9 +222,15 @@ func TestAScanAsksSmallShardsTogether(t *testing.T) {
 
 		const latency = 10 * time.Millisecond
 		c.SetLatency(latency)
-		began := time.Now()
-		if got, trips := keysOf(t, db.All().Scan(t.Context())), time.Since(began)/(2*latency); got != strings.Join(keys, "") || trips > 15 {
-			t.Errorf("%d round trips for %s", trips, got)
+		roundTrips := func(opts ...client.ScanOption) int {
+			began := time.Now()
+			if got := keysOf(t, db.All().Scan(t.Context(), opts...)); got != strings.Join(keys, "") {
+				t.Errorf("keys %s", got)
+			}
+			return int(time.Since(began) / (2 * latency))
+		}
+		if usual, tight := roundTrips(), roundTrips(client.Budget(1<<20)); usual > 15 || tight < 40 {
+			t.Errorf("%d round trips, and %d with a budget of one large row", usual, tight)
 		}
 
 		var got []string

@@ -135,8 +135,9 @@ func (r *Router) scanTracked(
 			return
 		}
 		c := newCursor(r, span.Start, span.End, ScanOptions{
-			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
+			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff, Budget: o.Budget,
 		})
+		defer c.close()
 		var p page
 		var at int // of its read in rs
 		add := func(next page, rd Read) {

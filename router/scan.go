@@ -2,6 +2,7 @@ package router
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"iter"
@@ -21,7 +22,7 @@ type ScanOptions struct {
 	Prefetch  bool // fetch the next page while the caller works on this one
 	// Parallel is how many shards may be read at the same time, ahead of the caller; 0 or 1: one after the other.
 	Parallel int
-	// Budget bounds the rows that wait for the caller when Parallel is set, in bytes. Default 8 MiB. One page of the shard
+	// Budget bounds the rows that Parallel or a scan of small shards reads ahead, in bytes. Default 8 MiB. One page of the shard
 	// whose turn it is may always be there.
 	Budget int
 	ReadMode
@@ -61,7 +62,7 @@ func ScanOwner(ctx context.Context) (owner uint32, low bool) {
 // Scan iterates over the rows of [lo, hi) in order, shard by shard in pages. Each row is linearizable as of its page;
 // for one state of all, see ScanOneState. Rows are never reused, but rows of one page share memory: clone what is kept for
 // long. After an error, which is an *Error, the iteration ends. When it ends, by itself or because the caller has
-// enough, whatever was read ahead is called off and joined.
+// enough, whatever was read ahead is given up, and its goroutines are joined.
 func (r *Router) Scan(ctx context.Context, lo, hi []byte, o ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		next, stop := r.pages(ctx, lo, hi, o)
@@ -108,6 +109,7 @@ func (r *Router) pages(ctx context.Context, lo, hi []byte, o ScanOptions) (next 
 func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
 	c := &cursor{r: r, lo: lo, hi: hi, o: o, left: math.MaxInt, pageBytes: r.cfg.PageBytes, spin: r.spin.Add(1)}
 	c.named = wire.Span{Start: lo, End: hi}.NamesKeyspace()
+	c.mostAhead = shardsWithin(o.Budget)
 	if o.Limit > 0 {
 		c.left = o.Limit
 	}
@@ -131,6 +133,7 @@ type cursor struct {
 	named     bool   // the whole range of the scan names a keyspace
 	when      when
 
+	mostAhead     int        // shards
 	shardsPerPage int        // expected, or 0 within a shard
 	ahead         []*request // in the order of the scan; see scanahead.go
 }
@@ -141,14 +144,14 @@ type page struct {
 	last bool   // nothing follows
 	at   []byte // the bound of what is left
 
-	expiring bool      // a row has an expiry
-	asked    wire.Span // of the shard
-	opening  wire.Opening
-	stamps   wire.Stamps
-	lag      wire.Lag
-	flags    uint8
-	node     uint32
-	guard    Read // see fetchTracked
+	firstExpiry uint64    // of its rows, or 0
+	asked       wire.Span // of the shard
+	opening     wire.Opening
+	stamps      wire.Stamps
+	lag         wire.Lag
+	flags       uint8
+	node        uint32
+	guard       Read // see fetchTracked
 }
 
 // all iterates over the rows.
@@ -245,15 +248,16 @@ func (c *cursor) take(req *request) (page, error) {
 		return page{}, req.err
 	}
 	more := req.answer.Flags&wire.FlagMore != 0
-	if len(p.rows) < len(found) { // it was asked for while more rows were left
+	if len(p.rows) < len(found) { // a request that was sent ahead had a higher limit
 		more, next = true, nil
 	}
 	p.asked, p.opening, p.stamps = wire.Span{Start: lo, End: hi}, opening, stamps
-	if c.o.due != 0 && p.expiring {
+	if c.o.due != 0 {
 		p.dropExpired(c.o.due, c.o.Expiry)
 	}
 	c.left -= p.n
-	if c.shardsPerPage = 0; !more {
+	c.shardsPerPage = 0
+	if !more {
 		c.expectAfter(&p)
 	}
 	switch {
@@ -286,7 +290,9 @@ func walk(payload []byte, most int) (p page, lastKey []byte, err error) {
 		if b, err = wire.DecodeRow(b, &row); err != nil {
 			return page{}, nil, err
 		}
-		p.expiring = p.expiring || row.Expiry != 0
+		if row.Expiry != 0 {
+			p.firstExpiry = min(cmp.Or(p.firstExpiry, row.Expiry), row.Expiry)
+		}
 	}
 	p.rows = payload[:len(payload)-len(b)]
 	return p, row.Key, nil

@@ -2,6 +2,7 @@ package router
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 
 	"github.com/shardd/shardd/internal/base"
@@ -16,13 +17,16 @@ import (
 // nobody waits for it until the scan has come to its shard. If it fails, the page is read as usual. So a shard that the scan never reaches
 // cannot delay it.
 
-// maxAhead is the most shards that are asked at once. A page has at least one row, whatever its size.
-const maxAhead = inFlightBytes / base.MaxValueSize
+// shardsWithin returns how many shards may be asked at once within a ScanOptions.Budget. However small a page is meant to be, it may
+// have one row of the largest size.
+func shardsWithin(budget int) int {
+	return min(cmp.Or(budget, defaultBudget), inFlightBytes) / base.MaxValueSize
+}
 
 // expectAfter estimates how many shards fill a page, from a page that has ended with its shard.
 func (c *cursor) expectAfter(p *page) {
 	const slack = 2 // so that most shards need no second page
-	c.shardsPerPage = min(maxAhead, int(c.pageBytes)/(slack*len(p.rows)+1), (c.left-1)/max(p.n, 1)+1)
+	c.shardsPerPage = min(c.mostAhead, int(c.pageBytes)/(slack*len(p.rows)+1), (c.left-1)/max(p.n, 1)+1)
 }
 
 // fetchAhead is fetchPage for a scan at a version.

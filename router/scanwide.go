@@ -130,6 +130,7 @@ func (w *wide) start() {
 		}
 		l := &leg{c: newCursor(w.r, lo, hi, w.o), pages: make(chan page, waiting)}
 		l.c.pageBytes, l.c.named = w.page, wire.Span{Start: w.from, End: w.to}.NamesKeyspace()
+		l.c.mostAhead = 0 // those pages would hold no room
 		w.legs = append(w.legs, l)
 		w.wg.Go(func() { w.run(l) })
 	}
@@ -138,7 +139,6 @@ func (w *wide) start() {
 // run reads a leg to its end.
 func (w *wide) run(l *leg) {
 	defer close(l.pages)
-	defer l.c.close()
 	for {
 		w.room.take(w.ctx, l, w.most) // without room the context has ended, and fetch says so
 		p, err := l.c.fetch(w.ctx)

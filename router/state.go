@@ -228,6 +228,9 @@ func (c *cursor) fetchAtFollower(ctx context.Context) (page, error) {
 
 // dropExpired removes the rows of a page that have expired by a time, and their expiries unless keep is true.
 func (p *page) dropExpired(due uint64, keep bool) {
+	if p.firstExpiry == 0 || keep && p.firstExpiry > due {
+		return
+	}
 	rows := make([]byte, 0, len(p.rows))
 	for row := range p.all {
 		if row.Expiry != 0 && row.Expiry <= due {

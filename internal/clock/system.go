@@ -22,7 +22,7 @@ type system struct {
 	exact func() time.Duration                   // the boot time
 
 	offset   atomic.Int64 // at most the true one, and never falls
-	distance atomic.Int64 // from the monotonic to the wall clock, just before the offset was last measured well
+	distance atomic.Int64 // from the monotonic to the wall clock, just before the last measurement that was not interrupted
 }
 
 // maxLag is how far Boot may be behind the machine's boot time. It is never ahead.
