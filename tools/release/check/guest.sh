@@ -91,6 +91,9 @@ procedures() {
 	install -o shardd -m 600 certs/{ca.crt,node-1.crt,node-1.key} /etc/shardd
 	printf 'tls-%s: /etc/shardd/%s\n' ca ca.crt cert node-1.crt key node-1.key >>$settings
 	restart
+	eventually fails_with 'no access document' shardctl "${admin[@]}" get greeting
+	echo 'principals: [{name: admin, grants: [{admin: true}]}]' >access.yaml
+	eventually shardctl access apply access.yaml --yes --tls-ca certs/ca.crt --tls-cert certs/node-1.crt --tls-key certs/node-1.key
 	eventually shardctl "${admin[@]}" get greeting
 	shardctl certs node 1 --renew --ttl 2y
 	install -o shardd -m 600 certs/node-1.{crt,key} /etc/shardd
