@@ -51,8 +51,7 @@ func Prefetch() ScanOption { return scanOption(func(o *router.ScanOptions) { o.P
 // rows that are read ahead. Parallel speeds up long scans, but with a small Limit most of the rows read ahead are discarded.
 func Parallel(n int) ScanOption { return scanOption(func(o *router.ScanOptions) { o.Parallel = n }) }
 
-// Budget bounds the rows that a scan reads ahead, with Parallel or in small shards, in bytes. Default 8 MiB. It may be exceeded
-// by one page.
+// Budget bounds the rows that Parallel reads ahead, in bytes. Default 8 MiB. It may be exceeded by one page.
 func Budget(bytes int) ScanOption {
 	return scanOption(func(o *router.ScanOptions) { o.Budget = bytes })
 }

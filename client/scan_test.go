@@ -222,15 +222,12 @@ func TestAScanAsksSmallShardsTogether(t *testing.T) {
 
 		const latency = 10 * time.Millisecond
 		c.SetLatency(latency)
-		roundTrips := func(opts ...client.ScanOption) int {
-			began := time.Now()
-			if got := keysOf(t, db.All().Scan(t.Context(), opts...)); got != strings.Join(keys, "") {
-				t.Errorf("keys %s", got)
-			}
-			return int(time.Since(began) / (2 * latency))
+		began := time.Now()
+		if got := keysOf(t, db.All().Scan(t.Context())); got != strings.Join(keys, "") {
+			t.Errorf("keys %s", got)
 		}
-		if usual, tight := roundTrips(), roundTrips(client.Budget(1<<20)); usual > 15 || tight < 40 {
-			t.Errorf("%d round trips, and %d with a budget of one large row", usual, tight)
+		if roundTrips := time.Since(began) / (2 * latency); roundTrips > 10 {
+			t.Errorf("%d round trips", roundTrips)
 		}
 
 		var got []string
@@ -244,6 +241,26 @@ func TestAScanAsksSmallShardsTogether(t *testing.T) {
 		}
 		if !slices.Equal(got, keys) {
 			t.Errorf("during splits and puts: %v", got)
+		}
+	})
+}
+
+func TestAScanReturnsRowsThatAreTooLargeToReadAhead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, db, _ := startSmallShards(t)
+		for shard := 2; shard < 18; shard++ {
+			succeeds(db.All().Put(t.Context(), fmt.Appendf(nil, "%02d", shard), make([]byte, 200<<10)))(t)
+		}
+		for _, opts := range [][]client.ScanOption{nil, {client.Reverse()}} {
+			large := 0
+			for row, err := range db.All().Scan(t.Context(), opts...) {
+				if testutil.Must(t, err); len(row.Value) == 200<<10 {
+					large++
+				}
+			}
+			if large != 16 {
+				t.Errorf("a scan has returned %d of 16 large rows", large)
+			}
 		}
 	})
 }

@@ -135,7 +135,7 @@ func (r *Router) scanTracked(
 			return
 		}
 		c := newCursor(r, span.Start, span.End, ScanOptions{
-			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff, Budget: o.Budget,
+			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
 		})
 		defer c.close()
 		var p page

@@ -22,7 +22,7 @@ type ScanOptions struct {
 	Prefetch  bool // fetch the next page while the caller works on this one
 	// Parallel is how many shards may be read at the same time, ahead of the caller; 0 or 1: one after the other.
 	Parallel int
-	// Budget bounds the rows that Parallel or a scan of small shards reads ahead, in bytes. Default 8 MiB. One page of the shard
+	// Budget bounds the rows that Parallel reads ahead, in bytes. Default 8 MiB. One page of the shard
 	// whose turn it is may always be there.
 	Budget int
 	ReadMode
@@ -109,7 +109,7 @@ func (r *Router) pages(ctx context.Context, lo, hi []byte, o ScanOptions) (next 
 func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
 	c := &cursor{r: r, lo: lo, hi: hi, o: o, left: math.MaxInt, pageBytes: r.cfg.PageBytes, spin: r.spin.Add(1)}
 	c.named = wire.Span{Start: lo, End: hi}.NamesKeyspace()
-	c.mostAhead = shardsWithin(o.Budget)
+	c.mostAhead = int(c.pageBytes / minPage)
 	if o.Limit > 0 {
 		c.left = o.Limit
 	}

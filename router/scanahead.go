@@ -2,7 +2,6 @@ package router
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 
 	"github.com/shardd/shardd/internal/base"
@@ -11,22 +10,18 @@ import (
 // Reading ahead in small shards.
 //
 // A page ends with its shard. If shards have few rows in the range, a scan would spend its time on one round trip for each. So once a shard has
-// filled only a part of a page, the cursor asks as many of the next shards at once as would fill one page together, and they share its size.
+// filled only a part of a page, the cursor asks as many of the next shards at once as would fill one page together.
+//
+// These pages share the memory of one row of the largest size, which any page may need. They are capped, so a large row cannot exceed a share.
+// A node of 0.6.0 ignores the cap.
 //
 // Only a scan at a version does so, because its pages are the same whenever they are read. A request that is sent ahead has one attempt, and
 // nobody waits for it until the scan has come to its shard. If it fails, the page is read as usual. So a shard that the scan never reaches
 // cannot delay it.
 
-// shardsWithin returns how many shards may be asked at once within a ScanOptions.Budget. However small a page is meant to be, it may
-// have one row of the largest size.
-func shardsWithin(budget int) int {
-	return min(cmp.Or(budget, defaultBudget), inFlightBytes) / base.MaxValueSize
-}
-
 // expectAfter estimates how many shards fill a page, from a page that has ended with its shard.
 func (c *cursor) expectAfter(p *page) {
-	const slack = 2 // so that most shards need no second page
-	c.shardsPerPage = min(c.mostAhead, int(c.pageBytes)/(slack*len(p.rows)+1), (c.left-1)/max(p.n, 1)+1)
+	c.shardsPerPage = min(c.mostAhead, int(c.pageBytes)/(len(p.rows)+1), (c.left-1)/max(p.n, 1)+1)
 }
 
 // fetchAhead is fetchPage for a scan at a version.
@@ -51,7 +46,9 @@ func (c *cursor) fetchAhead(ctx context.Context) (page, error) {
 		c.r.finishAttempt(ctx, req)
 		defer c.r.release(req)
 		if req.over && req.err == nil {
-			return c.take(req)
+			if p, err := c.take(req); err == nil { // it refuses an empty page
+				return p, nil
+			}
 		}
 	}
 	return c.fetchPage(ctx)
@@ -62,7 +59,8 @@ func (c *cursor) sendAhead(ctx context.Context) {
 	var out round
 	for lo, hi := c.lo, c.hi; len(c.ahead) < c.shardsPerPage && bytes.Compare(lo, hi) < 0; {
 		req := &request{clip: true, lo: lo, hi: hi}
-		c.ask(ctx, req, c.pageBytes/uint32(c.shardsPerPage))
+		c.ask(ctx, req, min(c.pageBytes, base.MaxValueSize/uint32(c.shardsPerPage)))
+		req.call.op.Capped = true
 		if req.over || c.r.cached(req) == nil || !c.r.target(ctx, req) {
 			c.r.release(req)
 			break

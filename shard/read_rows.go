@@ -385,7 +385,7 @@ func (s *Store) readPage(op *wire.Op, it cursor, early bool, f *found) {
 
 // span returns the keys that the result speaks of.
 func (f *found) span(op *wire.Op) wire.Span {
-	if f.Flags&wire.FlagMore == 0 {
+	if f.Flags&wire.FlagMore == 0 || len(f.out) == f.start { // a capped page may be empty
 		return op.Span()
 	}
 	last := wire.Row{Key: f.next}
@@ -428,7 +428,7 @@ func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, mor
 				row.Value = it.Value()
 			}
 			n := row.Size() // with its header, or a page of many short keys would outgrow an answer
-			if used > 0 && used+n > p.size {
+			if (used > 0 || op.Capped) && used+n > p.size {
 				return buf, true, nil, nil
 			}
 			buf = row.Append(buf)

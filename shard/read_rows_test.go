@@ -61,3 +61,23 @@ func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 		t.Errorf("%d rows with %d pages before the first, want 10 with some", rows, empty)
 	}
 }
+
+func TestACappedPageHasNoRowThatExceedsItsSize(t *testing.T) {
+	c := newCluster(t, 1, nil)
+	c.create(desc(7, "", "", 1))
+	c.put(7, "q", string(make([]byte, 1000)))
+	for capped, wantsRow := range map[bool]bool{false: true, true: false} {
+		sent := op(wire.OpScan, 7, "q", string(base.UserKey([]byte("r"))))
+		sent.Arg, sent.Capped = wire.ScanArg(0, 500), capped
+		var scan wire.Op
+		if _, _, err := wire.DecodeOp(sent.AppendScanTag(sent.Append(nil), 0), &scan); err != nil {
+			t.Fatal(err)
+		}
+		scan.TakeScanTag()
+		var a wire.Answer
+		_, err := wire.DecodeAnswer(c.leader(7).store.ReadPage(&scan, nil), &a)
+		if err != nil || a.Code != wire.OK || (len(a.Payload) > 0) != wantsRow || (a.Flags&wire.FlagMore != 0) == wantsRow {
+			t.Errorf("capped %t: %s with %d bytes and the flags %d, %v", capped, a.Code, len(a.Payload), a.Flags, err)
+		}
+	}
+}

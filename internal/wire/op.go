@@ -108,6 +108,9 @@ type Op struct {
 	// Tentative lets the leader serve a ReadAt although its successor might write below the version. The caller must repeat the read
 	// without it before it combines the rows with others. Append does not encode it; see AppendScanTag.
 	Tentative bool
+	// Capped keeps a page within its size even if that leaves no room for the first row. The page is then empty, and has FlagMore. Append
+	// does not encode it; see AppendScanTag.
+	Capped bool
 	// Named says that the range which the caller has asked for names a keyspace; see Span.NamesKeyspace. The operation cannot show
 	// that by its keys, because it may be one shard's part of a wider range. Append does not encode it; see MarkNamed.
 	Named bool

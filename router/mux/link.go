@@ -54,7 +54,7 @@ type stream struct {
 	FrameStream
 	cancel context.CancelFunc
 	traces bool          // its node takes trace contexts
-	opens  bool          // its node knows wire.Op.Opens and Tentative
+	opens  bool          // its node knows wire.Op.Opens, Tentative and Capped
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -162,7 +162,7 @@ func (l *link) probeLocked() {
 // queueLocked encodes an operation into the last frame.
 func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 	if l.mu.stream == nil || !l.mu.stream.opens {
-		op.Opens, op.Tentative = false, false // a scan can do without
+		op.Opens, op.Tentative, op.Capped = false, false, false // a scan can do without
 	}
 	size := op.Size()
 	if op.Trace != nil {

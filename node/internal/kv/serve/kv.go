@@ -333,7 +333,6 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 	}
 	ctx = withScanOwner(ctx)
 	o := router.ScanOptions{Reverse: req.Reverse, KeysOnly: req.KeysOnly, Limit: limit, Cutoff: cutoffOf(ctx), State: &state.State}
-	o.Budget = 4 << 20 // takes the place of the encoded response in the reservation
 	var resp *pb.ScanResponse
 	if req.Read.GetTrack() {
 		resp, err = scanTracked(ctx, m.Router, lo, hi, o)
