@@ -13,6 +13,12 @@ import (
 // OutFrame is a message that is bytes already. Its buffers belong to gRPC once it was given to SendMsg.
 type OutFrame struct{ Buffers mem.BufferSlice }
 
+// Encoded is a message with its encoding, so that many streams can send it. Neither may change.
+type Encoded struct {
+	Message proto.Message
+	Bytes   []byte
+}
+
 // InFrame receives a message as bytes that belong to the garbage collector.
 type InFrame struct{ Bytes []byte }
 
@@ -32,6 +38,9 @@ func (codec) Name() string { return "proto" }
 func (codec) Marshal(v any) (mem.BufferSlice, error) {
 	if f, ok := v.(*OutFrame); ok {
 		return f.Buffers, nil
+	}
+	if e, ok := v.(*Encoded); ok {
+		return mem.BufferSlice{mem.SliceBuffer(e.Bytes)}, nil
 	}
 	if _, ok := v.(*InFrame); ok {
 		return nil, fmt.Errorf("marshal %T: it is for receiving only", v)

@@ -203,6 +203,8 @@ func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
 	case *rpc.Held:
 		c.release = resp.Gone
 		return resp.Message
+	case *rpc.Encoded:
+		return resp.Message
 	}
 	return resp.(proto.Message)
 }

@@ -37,9 +37,9 @@ func namesKeyspace(events []byte) bool { return bytes.Contains(events, []byte(ba
 // filterLocked passes the head of the queue through the fence. That may read other shards, so the session does not wait for it.
 func (w *watcher) filterLocked(item queued) {
 	w.isFiltering = true
-	item.batch.room.share()
+	item.room.share()
 	w.session.s.running.Go(func() {
-		defer item.batch.room.release()
+		defer item.room.release()
 		shown, err := w.withoutKeyspaces(*item.own)
 		w.r.mu.Lock()
 		defer w.r.mu.Unlock()
@@ -48,7 +48,7 @@ func (w *watcher) filterLocked(item queued) {
 			w.leaveLocked()
 			w.err = err
 		} else if len(w.queue) > 0 && w.queue[0] == item { // unless the watcher has lost its queue meanwhile
-			w.queue[0] = queued{batch: item.batch, own: shown}
+			w.queue[0] = queued{batch: item.batch, room: item.room, own: shown}
 		}
 		w.wake()
 	})

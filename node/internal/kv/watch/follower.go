@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -28,10 +29,10 @@ type watchedRange struct {
 	span     wire.Span
 	watchers int // guarded by Service.mu
 
-	mu      sync.Mutex           // also guards the followers and watchers of the range
-	history *changelog.History   // set before the first follower begins
-	mains   map[string]*follower // for each principal, the follower that its others join
-	standby []base.StoreID       // the other nodes that have had replicas
+	mu      sync.Mutex         // also guards the followers and watchers of the range
+	history *changelog.History // set before the first follower begins
+	main    *follower          // the one that the others join, or nil
+	standby []base.StoreID     // the other nodes that have had replicas
 }
 
 // openRange returns the range of a span, which the caller must close.
@@ -40,7 +41,7 @@ func (s *Service) openRange(span wire.Span) *watchedRange {
 	defer s.mu.Unlock()
 	b := bounds{string(span.Start), string(span.End)}
 	if s.ranges[b] == nil {
-		s.ranges[b] = &watchedRange{bounds: b, span: span, mains: map[string]*follower{}}
+		s.ranges[b] = &watchedRange{bounds: b, span: span}
 	}
 	s.ranges[b].watchers++
 	return s.ranges[b]
@@ -76,25 +77,29 @@ func (s *Service) closeRangeLocked(r *watchedRange) {
 //
 // A follower reads on as soon as one watcher has been sent the last batch, so it keeps the pace of the fastest. A watcher that lags
 // by more than maxQueued loses its queue, and gets a follower of its own again. Nobody else waits for it, and it costs no more
-// memory than when it began. Principals share no follower, because each pays for the memory that its own watchers hold.
+// memory than when it began.
+//
+// Each principal pays for a batch as long as its own watchers hold it, and the first watcher's principal pays for reading it. If one
+// has no memory, its watchers and the others part, so that nobody waits for the memory of another.
 type follower struct {
-	s         *Service
-	r         *watchedRange
-	origin    uint32
-	principal string
-	ctx       context.Context
-	cancel    context.CancelFunc
+	s      *Service
+	r      *watchedRange
+	origin uint32
+	ctx    context.Context
+	cancel context.CancelFunc
 
 	watchers  []*watcher
 	pieces    feed.Map[piece]
 	links     map[base.StoreID]context.CancelFunc
 	behind    map[base.StoreID]bool // the node's last response has left changes unread
 	lookingUp bool
+	starving  atomic.Int32  // links that wait for memory
 	last      *batch        // nil once it has been sent
 	turn      chan struct{} // closed then; nil if no link waits
 	marked    time.Time
 	moved     bool // there is news for a mark
 	markTimer *time.Timer
+	message   message // the last one that a watcher has encoded
 
 	joiners []*follower
 	joins   *follower // whose joiner this one is, or nil
@@ -105,7 +110,7 @@ type follower struct {
 // followLocked gives a watcher a follower of its own, which the caller must link.
 func (w *watcher) followLocked() *follower {
 	s := w.session.s
-	f := &follower{s: s, r: w.r, origin: w.origin, principal: w.caller.Principal, watchers: []*watcher{w}, moved: true}
+	f := &follower{s: s, r: w.r, origin: w.origin, watchers: []*watcher{w}, moved: true}
 	f.ctx, f.cancel = context.WithCancel(scanqueue.Forward(context.WithoutCancel(w.session.out.stream.Context()), w.caller.Name))
 	f.links, f.behind = map[base.StoreID]context.CancelFunc{}, map[base.StoreID]bool{}
 	for _, p := range w.at {
@@ -163,9 +168,8 @@ func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.PollChan
 	silent.Stop()
 	next := f.s.connect(ctx, node, f.r.history, req)
 	for need := 0; f.awaitTurn(ctx); {
-		r := f.s.newRoom(f.s.forClients, f.principal)
-		if !r.fit(need) && !r.wait(ctx, need, stallAfter) {
-			f.locked(ctx, func() { f.failLocked(f.s.noMemory()) })
+		r := f.reserve(ctx, need)
+		if r == nil {
 			return
 		}
 		silent.Reset(heartbeat + linkTimeout)
@@ -181,6 +185,36 @@ func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.PollChan
 			fail(err)
 		}
 		r.release()
+	}
+}
+
+// reserve returns a room for the next response. It returns nil if ctx has ended, or if it has ended the follower for lack of memory.
+func (f *follower) reserve(ctx context.Context, bytes int) (r *room) {
+	f.locked(ctx, func() { r = f.s.newRoom(f.s.forClients, f.watchers[0].caller.Principal) })
+	if r == nil || r.fit(bytes) {
+		return r
+	}
+	f.starving.Add(1) // so that nobody joins
+	defer f.starving.Add(-1)
+	f.locked(ctx, func() { f.keepOnlyLocked(r.principal) })
+	if r.wait(ctx, bytes, stallAfter) {
+		return r
+	}
+	f.locked(ctx, func() { f.failLocked(f.s.noMemory()) })
+	return nil
+}
+
+// keepOnlyLocked gives the watchers of all other principals followers of their own.
+func (f *follower) keepOnlyLocked(principal string) {
+	f.watchers = slices.DeleteFunc(f.watchers, func(w *watcher) bool {
+		isOther := w.caller.Principal != principal
+		if isOther {
+			w.goAloneLocked()
+		}
+		return isOther
+	})
+	if len(f.watchers) == 0 {
+		f.stopLocked()
 	}
 }
 
@@ -308,7 +342,7 @@ func (f *follower) publishLocked(b *batch) {
 	if len(b.progress) == 0 && b.mark == nil {
 		return
 	}
-	b.follower, b.published, f.last = f, time.Now(), b
+	b.follower, b.published, f.last, f.message = f, time.Now(), b, message{}
 	b.mayHide = f.r.span.MeetsKeyspaceRoot() && slices.ContainsFunc(b.parts, namesKeyspace)
 	b.pack(f.s.cfg.Cluster, f.origin)
 	// A queue that lags may grow only by batches that the pool counts. The room must not change once a watcher has it.
@@ -320,21 +354,14 @@ func (f *follower) publishLocked(b *batch) {
 	}
 	for _, j := range slices.Clone(f.joiners) {
 		if fits(j.early) && b.lost == "" {
-			j.early.push(queued{batch: b})
+			j.early.push(queued{batch: b, room: b.room})
 		} else {
 			j.stopJoiningLocked()
 		}
 	}
-	f.watchers = slices.DeleteFunc(f.watchers, func(w *watcher) bool {
+	f.enqueueLocked(b, func(w *watcher) bool {
 		isAheadOfLoss := b.lost != "" && w.skip != nil
-		if fits(w.queue) && !isAheadOfLoss {
-			w.enqueueLocked(b)
-			return false
-		}
-		w.queue.clear()
-		w.skip = nil
-		w.followLocked().linkLocked()
-		return true
+		return fits(w.queue) && !isAheadOfLoss
 	})
 	for _, w := range f.watchers { // only now, so that a session finds all its watchers due, and sends the batch once
 		ctxutil.Poke(w.session.wake)
@@ -344,6 +371,21 @@ func (f *follower) publishLocked(b *batch) {
 	} else if b.mark != nil {
 		f.joinLocked()
 	}
+}
+
+// enqueueLocked queues a batch for the watchers that accept it and have memory for it. The others get followers of their own.
+func (f *follower) enqueueLocked(b *batch, accepts func(*watcher) bool) {
+	rooms := copies{of: b.room}
+	defer rooms.release()
+	f.watchers = slices.DeleteFunc(f.watchers, func(w *watcher) bool {
+		r, isPaid := rooms.get(w.caller.Principal)
+		if isFree := b.held <= smallResponse && w.queue.lag() == 0; (isPaid || isFree) && accepts(w) {
+			w.enqueueLocked(b, r)
+			return false
+		}
+		w.goAloneLocked()
+		return true
+	})
 }
 
 func (f *follower) positionsLocked() (at feed.Map[feed.Position]) {
@@ -374,7 +416,7 @@ func (f *follower) lagsLocked() bool {
 // wouldDelayLocked reports whether the watchers of another follower would get their changes later from this one.
 func (f *follower) wouldDelayLocked(other *follower) bool {
 	state, _ := f.stateLocked()
-	return state != stateFollowing || time.Since(f.marked) >= 2*heartbeat || f.lagsLocked() && !other.lagsLocked()
+	return state != stateFollowing || f.starving.Load() > 0 || time.Since(f.marked) >= 2*heartbeat || f.lagsLocked() && !other.lagsLocked()
 }
 
 // joinLocked takes the next step towards one follower for the range (N9). It is called after a mark, when all keys have a position.
@@ -386,10 +428,10 @@ func (f *follower) joinLocked() {
 		}
 		isAhead = isAhead || w.skip != nil
 	}
-	main := f.r.mains[f.principal]
+	main := f.r.main
 	if main == f || main == nil || main.origin != f.origin || main.wouldDelayLocked(f) {
 		f.stopJoiningLocked()
-		f.r.mains[f.principal] = f
+		f.r.main = f
 		return
 	}
 	if f.joins != main {
@@ -402,9 +444,11 @@ func (f *follower) joinLocked() {
 	skip := f.positionsLocked()
 	for _, w := range f.watchers {
 		w.follower, w.skip = main, skip
-		for _, q := range f.early {
-			w.enqueueLocked(q.batch)
-		}
+	}
+	for _, q := range f.early {
+		f.enqueueLocked(q.batch, func(*watcher) bool { return true })
+	}
+	for _, w := range f.watchers {
 		ctxutil.Poke(w.session.wake)
 	}
 	main.watchers, f.watchers = append(main.watchers, f.watchers...), nil
@@ -435,7 +479,7 @@ func (f *follower) stopLocked() {
 	for len(f.joiners) > 0 {
 		f.joiners[0].stopJoiningLocked()
 	}
-	if f.r.mains[f.principal] == f {
-		delete(f.r.mains, f.principal)
+	if f.r.main == f {
+		f.r.main = nil
 	}
 }

@@ -25,15 +25,16 @@ const (
 
 // room is the memory of one response. Its size is fixed once it has a second user. Each user calls release in the end.
 type room struct {
-	s      *Service
-	pool   *budget.Pool
-	memory budget.Reservation
-	users  atomic.Int32 // the owner, the queues of watchers, and the messages that gRPC holds
+	s         *Service
+	pool      *budget.Pool
+	principal string
+	memory    budget.Reservation
+	users     atomic.Int32 // the owner, the queues of watchers, and the messages that gRPC holds
 }
 
 // newRoom returns a room for a small response.
 func (s *Service) newRoom(pool *budget.Pool, principal string) *room {
-	r := &room{s: s, pool: pool, memory: pool.Account(principal).Reservation()}
+	r := &room{s: s, pool: pool, principal: principal, memory: pool.Account(principal).Reservation()}
 	r.users.Store(1)
 	return r
 }
@@ -73,6 +74,36 @@ func (r *room) share() {
 func (r *room) release() {
 	if r != nil && r.users.Add(-1) == 0 {
 		r.memory.Release()
+	}
+}
+
+// copies makes rooms of the same size as one room for other principals.
+type copies struct {
+	of   *room            // may be nil
+	made map[string]*room // nil for a principal without memory
+}
+
+// get returns the room of a principal, and reports whether it has the memory.
+func (c *copies) get(principal string) (*room, bool) {
+	if !c.of.isReserved() || c.of.principal == principal {
+		return c.of, true
+	}
+	r, known := c.made[principal]
+	if !known {
+		if r = c.of.s.newRoom(c.of.pool, principal); !r.memory.Resize(c.of.memory.Size()) {
+			r = nil
+		}
+		if c.made == nil {
+			c.made = map[string]*room{}
+		}
+		c.made[principal] = r
+	}
+	return r, r != nil
+}
+
+func (c *copies) release() {
+	for _, r := range c.made {
+		r.release()
 	}
 }
 

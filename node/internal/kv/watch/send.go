@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -95,6 +96,43 @@ func (o *outlet) sendPublic(parts [][]byte, r *room, cursor string) error {
 		}
 	}
 	return nil
+}
+
+// message is a batch as one encoded WatchResponse, whose cursor names some positions.
+type message struct {
+	of      *batch
+	at      feed.Map[feed.Position]
+	encoded *rpc.Encoded
+}
+
+// sharedMessage returns the message for a small batch of events, which the watchers of its follower encode only once. It returns nil
+// for any other response. Encoding a large one costs little more than copying it.
+func (w *watcher) sharedMessage(item queued) *rpc.Encoded {
+	b, f := item.batch, item.batch.follower
+	if item.own != &b.response || b.mark != nil || b.count == 0 || b.count > publicEvents || b.bytes > smallResponse {
+		return nil
+	}
+	w.r.mu.Lock()
+	defer w.r.mu.Unlock()
+	if len(f.watchers) < 2 || len(w.at) > publicEvents {
+		return nil
+	}
+	if f.message.of != b || !slices.Equal(f.message.at, w.at) {
+		resp := &pb.WatchResponse{Cursor: w.cursorLocked()}
+		for _, part := range b.parts {
+			for len(part) > 0 {
+				var e feed.Event
+				var err error
+				if part, err = e.Decode(part); err != nil {
+					return nil // sendPublic reports it
+				}
+				resp.Events = append(resp.Events, publicEvent(&e))
+			}
+		}
+		encoded, _ := rpc.Marshal(resp) // only a string that is not UTF-8 could fail
+		f.message = message{b, slices.Clone(w.at), &rpc.Encoded{Message: resp, Bytes: encoded}}
+	}
+	return f.message.encoded
 }
 
 func publicEvent(e *feed.Event) *pb.WatchEvent {

@@ -102,8 +102,10 @@ func (ss *session) sendOne(w *watcher, item queued) (err error) {
 		resp := &pb.WatchResponse{PackedProgress: r.packed, Mark: r.mark}
 		err = ss.out.sendHeld(func(gone func()) any {
 			return &rpc.Spliced{Message: resp, Field: packedEvents, Parts: r.parts, Gone: gone}
-		}, item.batch.room)
-	} else if err = ss.out.sendPublic(r.parts, item.batch.room, w.cursorForEvents(r)); err == nil && r.mark != nil {
+		}, item.room)
+	} else if shared := w.sharedMessage(item); shared != nil {
+		err = ss.out.send(shared)
+	} else if err = ss.out.sendPublic(r.parts, item.room, w.cursorForEvents(r)); err == nil && r.mark != nil {
 		err = ss.sendCursor(w, r.mark)
 	}
 	item.batch.markSent()
@@ -298,7 +300,7 @@ func (ss *sharedSession) deliver(w *watcher, responses queue) error {
 func (ss *sharedSession) flush() error {
 	rooms := make([]*room, len(ss.taken))
 	for i, item := range ss.taken {
-		rooms[i] = item.batch.room
+		rooms[i] = item.room
 	}
 	err := ss.out.sendHeld(func(gone func()) any {
 		return &rpc.Spliced{Message: ss.resp, Field: sharedEvents, Parts: ss.parts, Gone: gone}

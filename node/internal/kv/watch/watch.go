@@ -2,7 +2,7 @@
 //
 //	tail.go      reads the change log of a node with replicas, as soon as that grows
 //	link.go      connects a tail to a follower, on the same node or from another
-//	follower.go  follows one range for a principal's watchers on this node, and encodes each response once
+//	follower.go  follows one range for all its watchers on this node, and encodes each response once
 //	watcher.go   one watch, and its queue of responses
 //	session.go   one stream of a client, with one watch or many
 //

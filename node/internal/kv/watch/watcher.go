@@ -70,7 +70,7 @@ func (r *response) after(skip feed.Map[feed.Position]) *response {
 // batch is a response as its follower has published it.
 type batch struct {
 	response
-	room      *room
+	room      *room // of the principal that has paid for reading it
 	follower  *follower
 	published time.Time
 	mayHide   bool   // a fence may hide some of its events
@@ -88,9 +88,10 @@ func (b *batch) markSent() {
 	}
 }
 
-// queued is a batch, and what one watcher gets of it. It is a user of the batch's room.
+// queued is a batch, and what one watcher gets of it.
 type queued struct {
 	batch      *batch
+	room       *room // of the watcher's principal; the item is one of its users
 	own        *response
 	unfiltered bool // it has yet to pass the watcher's fence
 }
@@ -98,13 +99,13 @@ type queued struct {
 type queue []queued
 
 func (q *queue) push(item queued) {
-	item.batch.room.share()
+	item.room.share()
 	*q = append(*q, item)
 }
 
 func (q *queue) clear() {
 	for _, item := range *q {
-		item.batch.room.release()
+		item.room.release()
 	}
 	clear(*q)
 	*q = (*q)[:0]
@@ -229,14 +230,21 @@ func (w *watcher) leaveLocked() {
 	w.follower = nil
 }
 
+// goAloneLocked drops the queue, and has a new follower read it again. The caller must remove the watcher from the old one.
+func (w *watcher) goAloneLocked() {
+	w.queue.clear()
+	w.skip = nil
+	w.followLocked().linkLocked()
+}
+
 // enqueueLocked adds a batch to the queue. The caller must wake the session.
-func (w *watcher) enqueueLocked(b *batch) {
+func (w *watcher) enqueueLocked(b *batch, r *room) {
 	own := &b.response
 	if w.skip != nil {
 		own = b.after(w.skip)
 		own.pack(w.session.s.cfg.Cluster, w.origin)
 	}
-	w.queue.push(queued{b, own, b.mayHide && w.caller.Fence != nil})
+	w.queue.push(queued{b, r, own, b.mayHide && w.caller.Fence != nil})
 	w.session.markDue(w)
 }
 
@@ -305,6 +313,10 @@ func (w *watcher) loseLocked(why string) error {
 func (w *watcher) cursor() string {
 	w.r.mu.Lock()
 	defer w.r.mu.Unlock()
+	return w.cursorLocked()
+}
+
+func (w *watcher) cursorLocked() string {
 	if !w.hasCursor {
 		return ""
 	}

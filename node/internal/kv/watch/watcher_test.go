@@ -10,10 +10,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/changelog"
@@ -187,19 +189,100 @@ func TestAWatchThatWaitsForItsFenceHoldsUpNoOther(t *testing.T) {
 	})
 }
 
-func TestEachPrincipalPaysForItsOwnFollower(t *testing.T) {
+// share returns watchers of some principals that have one follower.
+func (g rig) share(principals ...string) (all []*watcher) {
+	for _, principal := range principals {
+		w := g.watch(Caller{Principal: principal})
+		w.r.history, all = emptyHistory(w.r.span), append(all, w)
+		if g.publish(w); w.follower != all[0].follower {
+			g.t.Fatalf("%s has a follower of its own", principal)
+		}
+	}
+	g.deliveries()
+	g.resp = &pb.WatchesResponse{}
+	return all
+}
+
+// exhaust takes all memory that a principal may have.
+func (g rig) exhaust(principal string) {
+	memory := g.s.forClients.Account(principal).Reservation()
+	memory.Force(g.s.forClients.Limit() * 3 / 4)
+}
+
+func TestPrincipalsShareAFollowerAndPayForWhatTheyHold(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newRig(t)
-		var all []*watcher
-		for _, principal := range []string{"ada", "tom", "ada", "tom"} {
-			w := g.watch(Caller{Principal: principal})
-			all = append(all, w)
-			if g.publish(w); w.follower.principal != principal {
-				t.Errorf("%s pays for the events of %s", w.follower.principal, principal)
+		all := g.share("ada", "tom", "tom", "eve")
+		ada, eve, f := all[0], all[3], all[0].follower
+		g.exhaust("eve")
+		defer eve.close()
+		publish := func(reserved, held int) {
+			b := &batch{response: response{events: events{held: held}, mark: new(uint64(2))}, room: f.reserve(t.Context(), reserved)}
+			f.locked(t.Context(), func() { f.publishLocked(b) })
+			b.room.release()
+		}
+		const size = 32 << 10
+		if publish(size, smallResponse); eve.follower != f { // as if another watcher lagged
+			t.Error("a small response needs memory")
+		}
+		for _, w := range all {
+			w.queue.clear()
+		}
+		publish(size, size)
+		if eve.follower == f || len(eve.queue) > 0 || len(f.watchers) != 3 {
+			t.Error("only the watcher without memory must have left")
+		}
+		expect := func(ofAda, ofTom int64) {
+			t.Helper()
+			if a, b := g.s.forClients.Account("ada").Held(), g.s.forClients.Account("tom").Held(); a != ofAda || b != ofTom {
+				t.Errorf("ada holds %d bytes and tom %d, want %d and %d", a, b, ofAda, ofTom)
 			}
 		}
-		if all[0].follower != all[2].follower || all[1].follower != all[3].follower {
-			t.Error("the watchers of one principal share no follower")
+		expect(size, size)
+		ada.close()
+		all[1].close()
+		expect(0, size)
+		all[2].close()
+		expect(0, 0)
+	})
+}
+
+func TestNoWatcherWaitsForTheMemoryOfAnotherPrincipal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newRig(t)
+		all := g.share("eve", "ada")
+		eve, ada, f := all[0], all[1], all[0].follower
+		g.exhaust("eve")
+		go f.reserve(t.Context(), 32<<10)
+		synctest.Wait()
+		ada.follower.locked(t.Context(), func() { ada.follower.pieces[0].Value.served = true })
+		if g.publish(ada); ada.follower == f {
+			t.Error("ada waits with eve")
+		}
+		ada.close()
+		time.Sleep(stallAfter)
+		if synctest.Wait(); status.Code(eve.err) != codes.ResourceExhausted {
+			t.Errorf("the watch of eve has ended with %v", eve.err)
+		}
+	})
+}
+
+func TestWatchersAtTheSamePositionsShareAnEncodedResponse(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newRig(t).share("", "", "")
+		all[2].at[0].Value.Stamp++
+		put := feed.Event{Kind: feed.Put, Key: base.UserKey([]byte("a")), Version: 1, Stamp: 1}
+		b := &batch{follower: all[0].follower, response: response{events: events{parts: [][]byte{put.Append(nil)}, count: 1}}}
+		var encoded []*rpc.Encoded
+		for _, w := range all {
+			encoded = append(encoded, w.sharedMessage(queued{batch: b, own: &b.response}))
+			resp := &pb.WatchResponse{}
+			if err := proto.Unmarshal(encoded[w.id].Bytes, resp); err != nil || resp.Cursor != w.cursor() || len(resp.Events) != 1 {
+				t.Fatalf("watcher %d gets %v, %v; want the put and the cursor %s", w.id, resp, err, w.cursor())
+			}
+		}
+		if encoded[0] != encoded[1] {
+			t.Error("the response was encoded twice")
 		}
 	})
 }

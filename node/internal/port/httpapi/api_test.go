@@ -316,6 +316,18 @@ func TestAWatchResumesAtAnotherNode(t *testing.T) {
 	})
 }
 
+func TestWatchesThatShareAResponseBothGetIt(t *testing.T) {
+	run(t, options{}, func(t *testing.T, s *server) {
+		first, second := s.watch("GET /v1/watch?prefix=a/", ""), s.watch("GET /v1/watch?prefix=a/", "")
+		first.want("mark")
+		second.want("mark")
+		second.want("mark") // it has joined the first by now
+		s.do("PUT /v1/kv/a/1", "1").want(200)
+		first.want("put a/1 1")
+		second.want("put a/1 1")
+	})
+}
+
 func TestAWatchSaysWhenChangesAreLost(t *testing.T) {
 	run(t, options{}, func(t *testing.T, s *server) {
 		w := s.watch("GET /v1/watch?prefix=a/", "")
