@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
@@ -142,4 +144,19 @@ func TestFlushesForScansReleaseNoPin(t *testing.T) {
 			t.Errorf("after %d flushes, the first pin is released: %t", flushes, first.Released())
 		}
 	})
+}
+
+func TestNoFlushForReadsWhileCompactionsAreBehind(t *testing.T) {
+	sizes := newEngine(t).sizes
+	for sublevels, want := range map[int32]bool{usualSublevels: true, 2*usualSublevels + 1: false} {
+		f, m := storeFollower{sizes, &Engine{}}, &pebble.Metrics{}
+		m.Levels[0].Sublevels = sublevels
+		var b pebble.Batch
+		testutil.Must(t, b.DeleteRange(rowKey(0), rowKey(1), nil))
+		f.e.shadowed.Wake = func() {}
+		f.e.shadowed.NoteTombstones(&b) // a flush has no price yet, so it is due
+		if got := f.WantsFlush(m); got != want {
+			t.Errorf("with %d sublevels, WantsFlush is %t", sublevels, got)
+		}
+	}
 }
