@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -9,6 +10,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -213,6 +215,26 @@ func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testi
 	if n, all := lines.count(); n > 6 {
 		t.Errorf("%d lines about ten failures: %s", n, all)
 	}
+}
+
+func TestAStoreThatHasFailedDoesNotSpinOnAFullDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fs := NewMemFS()
+		o := testOptions(t, fs)
+		o.Fatal, o.spaceWait = func(error) {}, time.Second
+		e := mustOpen(t, o)
+		putRows(t, e, 0, 100)
+		fs.SetFree(0)
+		e.state.Fail(syscall.ENOSPC)
+		testutil.Result(e.db.AsyncFlush())(t)
+		time.Sleep(10 * time.Second) // would never return during a spin
+		if n := testutil.Value(t, e.metrics.backgroundErrors); n < 2 || n > 11 {
+			t.Errorf("%v flushes have failed in 10 s, want about one a second", n)
+		}
+		if err := e.Close(); !errors.Is(err, syscall.ENOSPC) {
+			t.Errorf("Close returned %v, want the failure", err)
+		}
+	})
 }
 
 func TestAStoreThatAFullDiskHasEndedStartsAgainWithTheReserveFreed(t *testing.T) {

@@ -206,13 +206,15 @@ func (s *Monitor) TableFull(err error) {
 }
 
 // Wait blocks while the creation of tables is paused. It never blocks during Open, which fails on a full disk instead.
+// A store that has failed pauses only once for each table. Pebble goes on until it is closed, and repeats a failed flush at once.
 func (s *Monitor) Wait() {
 	for int64(s.cfg.State.Now()) < s.retryAt.Load() && !s.cfg.State.Opening() {
 		select {
 		case <-time.After(s.cfg.RetryWait):
 		case <-s.cfg.State.Closing():
 			return
-		case <-s.cfg.State.Failed():
+		}
+		if s.cfg.State.Stopped() {
 			return
 		}
 		if free, _, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path); !known || free >= uint64(s.cfg.MemTableBytes) {
