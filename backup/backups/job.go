@@ -88,9 +88,9 @@ func (j *job) report(ctx context.Context) (state pb.BackupState, err error) {
 }
 
 // run returns nil once the job has ended, well or badly. After an error it is left to the next run.
-func (j *job) run(ctx context.Context) error {
+func (j *job) run(service context.Context) error {
 	j.log.Info("backup job started or resumed", "url", j.claimed.Spec.Url, "state", stateName(j.claimed.State), "run", j.claimed.Runs)
-	ctx, resign := context.WithCancel(ctx)
+	ctx, resign := context.WithCancel(service)
 	defer resign()
 	copying, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -120,14 +120,14 @@ func (j *job) run(ctx context.Context) error {
 	stopHeartbeats()
 	switch r.State {
 	case cancelling:
-		return j.end(ctx, cancelled, nil)
+		return j.end(ctx, service, cancelled, nil)
 	case failing:
-		return j.end(ctx, failed, errors.New(r.Error))
+		return j.end(ctx, service, failed, errors.New(r.Error))
 	}
 	if j.claimed.Deletes == "" {
 		j.trackAt(ctx, j.s.nodes(), &pb.TrackWritesRequest{KeepViews: []string{j.Snapshot().ViewId}})
 	}
-	return j.end(ctx, done, nil)
+	return j.end(ctx, service, done, nil)
 }
 
 // advance records how a step has ended. Nothing is removed before that, or the next run might build on it.
@@ -203,7 +203,8 @@ func isOfView(m *backup.Manifest, view string) bool {
 	return !m.Finished.IsZero() && len(m.Shards) > 0 && m.Shards[0].View == view
 }
 
-func (j *job) end(ctx context.Context, state pb.BackupState, failure error) error {
+// end cleans up until ctx ends, and then records the end of the job until the service stops.
+func (j *job) end(ctx, service context.Context, state pb.BackupState, failure error) error {
 	err := j.withStorage(func(st backup.Storage) error { return j.cleanUp(ctx, st, state) })
 	if err != nil && failure == nil {
 		failure = fmt.Errorf("files that are no longer needed were not removed: %s", longjob.Text(err))
@@ -212,7 +213,7 @@ func (j *job) end(ctx context.Context, state pb.BackupState, failure error) erro
 		return ctx.Err()
 	}
 	// A report that finds the job ended would cancel ctx before this has its answer.
-	if err := j.record(context.WithoutCancel(ctx), func(c catalog, r *pb.BackupJob) {
+	if err := j.record(service, func(c catalog, r *pb.BackupJob) {
 		r.State, r.Error, r.EndedMs = state, errorText(failure), j.s.nowMS()
 		c.noteEnd(r)
 	}); err != nil {
