@@ -81,10 +81,10 @@ func runSeeds(t *testing.T, first, step int64) {
 		t.Fatalf("go test would time out before %g minutes have passed: add -timeout 0", minutes)
 	}
 	sum, failures := search(t.Context(), os.Args[0], first, step, end)
-	for _, f := range failures {
+	t.Log(sum)
+	for _, f := range failures { // last, because a log that is cut keeps its end
 		t.Errorf("%s\nSeed %d has failed (%v):\n%s\n%s", f.Output, f.seed, f.Err, f.cause(), caseOf(f.seed).Advice())
 	}
-	t.Log(sum)
 	for name, n := range sum.Operations {
 		if n == 0 && sum.seeds >= seedsForAllOperations {
 			t.Errorf("%q has not succeeded once in %d seeds", name, sum.seeds)
