@@ -201,3 +201,26 @@ func TestDoManyMixesShardsAndOutcomes(t *testing.T) {
 		t.Errorf("empty key: %v", errs[3001])
 	}
 }
+
+func TestPagesThatAreReadAheadAreCappedWithinOneLargeRow(t *testing.T) {
+	var splits []int
+	for i := 1; i < 60; i++ {
+		splits = append(splits, i)
+	}
+	w := newWorld(60, splits...)
+	r := New(Config{Directory: w, Sender: w})
+	lo, hi := base.UserStart(), base.UserEnd()
+	collect(t, r, lo, hi, ScanOptions{}) // fills the cache of routes
+	plain, cappedBytes := 0, 0
+	w.perSend = func(op *wire.Op) {
+		if _, size := wire.SplitScanArg(op.Arg); op.Capped {
+			cappedBytes += int(size)
+		} else {
+			plain++
+		}
+	}
+	rows := collect(t, r, lo, hi, ScanOptions{past: r.pastOf(&State{Version: 1})})
+	if len(rows) != 60 || plain != 1 || cappedBytes > base.MaxValueSize {
+		t.Errorf("%d rows have taken %d plain requests, and capped ones for %d bytes", len(rows), plain, cappedBytes)
+	}
+}
