@@ -214,11 +214,11 @@ func (s *Monitor) Wait() {
 		case <-s.cfg.State.Closing():
 			return
 		}
-		if s.cfg.State.Stopped() {
-			return
-		}
 		if free, _, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path); !known || free >= uint64(s.cfg.MemTableBytes) {
 			s.retryAt.Store(0)
+		}
+		if s.cfg.State.Stopped() {
+			return
 		}
 	}
 }
