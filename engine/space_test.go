@@ -226,10 +226,17 @@ func TestAStoreThatHasFailedDoesNotSpinOnAFullDisk(t *testing.T) {
 		putRows(t, e, 0, 100)
 		fs.SetFree(0)
 		e.state.Fail(syscall.ENOSPC)
-		testutil.Result(e.db.AsyncFlush())(t)
-		time.Sleep(10 * time.Second) // would never return during a spin
+		flushed := testutil.Result(e.db.AsyncFlush())(t)
+		time.Sleep(10*time.Second + o.spaceWait/2) // ends within a pause, and never during a spin
 		if n := testutil.Value(t, e.metrics.backgroundErrors); n < 2 || n > 11 {
 			t.Errorf("%v flushes have failed in 10 s, want about one a second", n)
+		}
+		fs.SetFree(100 << 30)
+		<-flushed
+		began := time.Now()
+		testutil.Must(t, errors.Join(e.db.Set(rowKey(0), nil, nil), e.db.Flush()))
+		if took := time.Since(began); took >= o.spaceWait {
+			t.Errorf("a flush has taken %s, although the disk has space again", took)
 		}
 		if err := e.Close(); !errors.Is(err, syscall.ENOSPC) {
 			t.Errorf("Close returned %v, want the failure", err)
