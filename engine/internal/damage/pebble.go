@@ -82,7 +82,10 @@ func (f *checkedFile) readWithRetries(p []byte, off int64) (int, error) {
 		return n, err
 	}
 	for end := f.d.State.Now() + retryWindow; f.d.State.Now() < end && !f.d.State.IsClosing(); {
-		time.Sleep(retryWindow / 20)
+		select {
+		case <-time.After(retryWindow / 20):
+		case <-f.d.State.Closing():
+		}
 		if n, err = f.File.ReadAt(p, off); !errors.Is(err, syscall.EIO) {
 			return n, err
 		}
