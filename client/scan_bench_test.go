@@ -14,8 +14,7 @@ import (
 	"github.com/shardd/shardd/client/clienttest"
 )
 
-// BenchmarkManyRows reports the CPU time of the client and three nodes together. It uses only calls that 0.6.0 has, so a copy of this
-// file measures that release.
+// BenchmarkManyRows reports the CPU time of the client and three nodes together.
 func BenchmarkManyRows(b *testing.B) {
 	const shards, rows = 8, 1000
 	key := func(shard, row int) []byte { return fmt.Appendf(nil, "%d/%04d", shard, row) }

@@ -201,8 +201,7 @@ func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err 
 // Scan iterates in key order over the snapshot's rows in r. It fails with ErrOutOfRange unless r is within the ranges of the
 // snapshot. If ctx has no deadline, WithTimeout applies to each page. The iteration ends after an error.
 //
-// Scan supports the options Limit, Reverse, After, KeysOnly and WithExpiry. A reported expiry time may already have passed. WithExpiry
-// fails with ErrInvalid on nodes of a release that does not report expiry times for snapshots.
+// Scan supports the options Limit, Reverse, After, KeysOnly and WithExpiry. A reported expiry time may already have passed.
 func (s *Snapshot) Scan(ctx context.Context, r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	const op = "snapshot-scan"
 	o := scanOptions(opts)
@@ -233,10 +232,6 @@ func (s *Snapshot) scan(ctx context.Context, span wire.Span, o router.ScanOption
 		})
 		if err != nil {
 			return err
-		}
-		if o.Expiry && !resp.WithExpiry {
-			return fmt.Errorf("%w: a node runs a release whose read snapshots do not report expiry times: upgrade all nodes",
-				ErrInvalid)
 		}
 		for _, r := range resp.Rows {
 			row := Row{Key: r.Key, Value: r.Value, Version: r.Version}

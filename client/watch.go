@@ -17,7 +17,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/internal/rpc"
 )
 
 // ErrWatchLost means that no node has the next changes of a watch. This happens if the reader was too slow or resumed too late,
@@ -162,9 +161,6 @@ func (r *Range) Watch(ctx context.Context, opts ...WatchOption) iter.Seq2[Event,
 // watchSilence is how long a node may send nothing. It sends every second.
 const watchSilence = 3 * time.Second
 
-// packedEvents is the number of that field in WatchResponse.
-const packedEvents = 4
-
 var (
 	errBrokenOff = errors.New("the caller has left the loop")
 	errSilent    = errors.New("the node has stopped responding")
@@ -267,46 +263,7 @@ func (w *watch) follow(ctx context.Context, addr string, silence time.Duration) 
 	req := &sharddv1.WatchRequest{
 		Start: w.r.lo, End: w.r.hi, From: &sharddv1.WatchRequest_Cursor{Cursor: w.cursor.String()}, ResetIfLost: w.reset, Packed: true,
 	}
-	err := db.watches.start(ctx, db.nodes, addr, silence, req).each(ctx, w.deliver)
-	if status.Code(err) == codes.Unimplemented {
-		return w.followAlone(ctx, addr, silence, req)
-	}
-	return err
-}
-
-// followAlone is follow for a node of 0.6.0, which needs a stream for each watch.
-func (w *watch) followAlone(ctx context.Context, addr string, silence time.Duration, req *sharddv1.WatchRequest) error {
-	n := w.r.db.nodes
-	cc, err := n.conn(addr)
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	silent := time.AfterFunc(silence, func() { cancel(errSilent) })
-	defer silent.Stop()
-	stream, err := sharddv1.NewWatchServiceClient(n.caller.To(cc, 0)).Watch(ctx, req)
-	for err == nil {
-		resp := &sharddv1.WatchResponse{}
-		message := &rpc.Spliced{Message: resp, Field: packedEvents}
-		if err = stream.RecvMsg(message); err == nil {
-			if silent.Stop(); len(message.Parts) > 0 {
-				resp.PackedEvents = message.Parts[0]
-			}
-			r, err := decodeWatchResponse(resp.PackedEvents, resp.PackedProgress, resp.Mark)
-			if err == nil {
-				err = w.deliver(r)
-			}
-			if err != nil {
-				return err
-			}
-			silent.Reset(silence)
-		}
-	}
-	if ctx.Err() != nil {
-		return context.Cause(ctx)
-	}
-	return err
+	return db.watches.start(ctx, db.nodes, addr, silence, req).each(ctx, w.deliver)
 }
 
 // deliverEvents yields packed events. It fills one Event in place: copies of it were a tenth of a busy client's time.

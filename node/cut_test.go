@@ -166,18 +166,18 @@ func TestANodeThatRestartsAfterTheCutGetsNoCopyOfTheView(t *testing.T) {
 		before := p.member().views
 		_, err := before.SurveyShards(ctx, &pb.SurveyShardsRequest{ViewId: id, Ranges: all, Missing: all})
 		testutil.Must(t, err)
-		held, err := before.HoldShards(ctx, &pb.HoldShardsRequest{ViewId: id, Ranges: all, Reserved: true, Copy: true})
+		held, err := before.HoldShards(ctx, &pb.HoldShardsRequest{ViewId: id, Ranges: all, Copy: true})
 		if err != nil || !held.Copied {
 			t.Fatalf("%v, %v", held, err)
 		}
-		_, err = before.ReleaseShards(ctx, &pb.ReleaseShardsRequest{ViewId: id, Reserved: true})
+		_, err = before.ReleaseShards(ctx, &pb.ReleaseShardsRequest{ViewId: id})
 		testutil.Must(t, err)
 
 		p.kill(0, 0)
 		p.start()
 		settled(t, p, 1)
 		after := p.member().views
-		if _, err := after.PinShards(ctx, &pb.PinShardsRequest{ViewId: id, Reserved: true, LeadersCopied: true}); status.Code(err) != codes.NotFound {
+		if _, err := after.PinShards(ctx, &pb.PinShardsRequest{ViewId: id, LeadersCopied: true}); status.Code(err) != codes.NotFound {
 			t.Errorf("Pin after the restart: %v", err)
 		}
 		if _, err := after.PublishPlan(ctx, &pb.PublishPlanRequest{Plan: &pb.ViewPlan{ViewId: id, TtlMs: 1000}}); err == nil {

@@ -108,10 +108,7 @@ func (s *grpcServer) limitOf(method string) decoding.Limit {
 		}
 		return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, why.Error())
 	}}
-	switch {
-	case method == pb.WatchPeerService_PollChanges_FullMethodName:
-		limit.Budget = nil // a poll mostly waits, and would keep the other calls of nodes out meanwhile
-	case rpcpolicy.Of(method).Allow == rpcpolicy.Nodes:
+	if rpcpolicy.Of(method).Allow == rpcpolicy.Nodes {
 		limit.Budget = s.nodes
 	}
 	return limit

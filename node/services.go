@@ -227,40 +227,5 @@ func registerServices(n *Node) {
 	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
 	pb.RegisterSharedWatchServiceServer(n.server, watchService{n: n})
-	// The generated handler of PollChanges would need the events copied into a message, so it is replaced.
-	poll := func(ctx context.Context, req any) (any, error) {
-		m, err := n.needMember()
-		if err != nil {
-			return nil, err
-		}
-		return m.watches.PollChanges(ctx, req.(*pb.PollChangesRequest))
-	}
-	desc := n.servedByMember(pb.WatchPeerService_ServiceDesc, func(m *member) any { return watchPeer{service: m.watches} }, nil, nil)
-	desc.Methods = []grpc.MethodDesc{{
-		MethodName: "PollChanges",
-		Handler: func(_ any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
-			req := &pb.PollChangesRequest{}
-			if err := decode(req); err != nil {
-				return nil, err
-			}
-			return chain(ctx, req, &grpc.UnaryServerInfo{FullMethod: pb.WatchPeerService_PollChanges_FullMethodName}, poll)
-		},
-	}}
-	n.server.RegisterService(desc, nil)
-}
-
-// watchPeer serves the streams of WatchPeerService.
-type watchPeer struct {
-	pb.UnimplementedWatchPeerServiceServer
-	service *watch.Service
-}
-
-// FollowChanges implements WatchPeerService.
-func (p watchPeer) FollowChanges(stream pb.WatchPeerService_FollowChangesServer) error {
-	return p.service.FollowChanges(stream)
-}
-
-// KeepChanges implements WatchPeerService.
-func (p watchPeer) KeepChanges(stream pb.WatchPeerService_KeepChangesServer) error {
-	return p.service.KeepChanges(stream)
+	registerOfMember(n, func(m *member) any { return m.watches }, pb.WatchPeerService_ServiceDesc)
 }

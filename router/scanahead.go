@@ -13,7 +13,6 @@ import (
 // filled only a part of a page, the cursor asks as many of the next shards at once as would fill one page together.
 //
 // These pages share the memory of one row of the largest size, which any page may need. They are capped, so a large row cannot exceed a share.
-// A node of 0.6.0 ignores the cap.
 //
 // Only a scan at a version does so, because its pages are the same whenever they are read. A request that is sent ahead has one attempt, and
 // nobody waits for it until the scan has come to its shard. If it fails, the page is read as usual. So a shard that the scan never reaches

@@ -56,11 +56,7 @@ func (s *Store) timestamp(op *wire.Op) wire.Answer {
 
 // renew keeps the history of a version that the store trusts.
 func (s *Store) renew(renewal wire.Renewal) {
-	if renewal.Reader == 0 {
-		s.feeds.log.Keep(renewal.Version, wire.UnnamedKeeps)
-	} else {
-		s.feeds.log.Renew(renewal)
-	}
+	s.feeds.log.Renew(renewal)
 	s.locks.shared.RaiseFloor(renewal.Version)
 }
 

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"context"
 	"fmt"
 
 	"google.golang.org/grpc/mem"
@@ -18,9 +17,8 @@ type Spliced struct {
 	// Parts is the field. Those that are sent must never change, and many messages may share them. A received message has one at
 	// most, which belongs to the receiver.
 	Parts [][]byte
-	// Gone and Call are as those of Held. Only a sender needs them.
+	// Gone is as that of Held. Only a sender needs it.
 	Gone func()
-	Call context.Context
 }
 
 // splicedPart is the size below which a part is cheaper to copy than to hand to gRPC.
@@ -59,7 +57,7 @@ func (s *Spliced) marshal() (mem.BufferSlice, error) {
 		out = append(out, mem.SliceBuffer(b))
 	}
 	// The other fields come last, since gRPC gives their buffer back only when it has sent all before it.
-	rest, err := (&Held{Message: s.Message, Gone: s.Gone, Call: s.Call}).marshal()
+	rest, err := (&Held{Message: s.Message, Gone: s.Gone}).marshal()
 	return append(out, rest...), err
 }
 

@@ -71,34 +71,21 @@ type Stream struct {
 	}
 }
 
-// Release 0.6.0 uses some parts of the protocol only if the other end of the stream announces them.
-const earlyPages = "shardd-early-pages" // from the side that dials: a page of a scan may end early; see wire.Answer.Page
-
-// StreamHeader returns what a node announces: it knows wire.FlagLowPriority, wire.Op.Named, the tags of scans and wire.Op.Opens.
-func StreamHeader() metadata.MD {
-	return metadata.Pairs("shardd-priorities", "1", "shardd-fence", "1", "shardd-scan-tags", "1", openingsHeader, "1")
-}
-
-// openingsHeader announces wire.Op.Opens, which a node of 0.6.0 would take for a low priority.
-const openingsHeader = "shardd-openings"
+// StreamHeader returns the header that a node sends on a stream. Release 0.7.0 sets wire.Op.Opens only if it finds shardd-openings there.
+func StreamHeader() metadata.MD { return metadata.Pairs("shardd-openings", "1") }
 
 // TraceContextHeader is the header by which a node asks for trace contexts; see wire.OpTraceContext. A node that does not send
 // it would refuse them.
 const TraceContextHeader = "shardd-trace-context"
 
 // TakesTraceContext reports, on the dialling side, whether the node has asked for trace contexts.
-func (s *Stream) TakesTraceContext() bool { return s.announces(TraceContextHeader) }
-
-// GivesOpenings reports, on the dialling side, whether the node knows wire.Op.Opens.
-func (s *Stream) GivesOpenings() bool { return s.announces(openingsHeader) }
-
-func (s *Stream) announces(name string) bool {
+func (s *Stream) TakesTraceContext() bool {
 	cs, ok := s.s.(grpc.ClientStream)
 	if !ok {
 		return false
 	}
 	header, err := cs.Header() // it came before the greeting
-	return err == nil && len(header.Get(name)) > 0
+	return err == nil && len(header.Get(TraceContextHeader)) > 0
 }
 
 // PriorityKey is the metadata with which a caller sets the priority of a call, or of all operations of a stream.
@@ -115,7 +102,7 @@ func OpenBatch(ctx context.Context, cc grpc.ClientConnInterface, class Class) (*
 	if class == ClassNode {
 		name = "Node"
 	}
-	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(ctx, earlyPages, "1"))
+	ctx, cancel := context.WithCancel(ctx)
 	desc := &grpc.StreamDesc{StreamName: name, ClientStreams: true, ServerStreams: true}
 	cs, err := cc.NewStream(ctx, desc, "/"+OpsService+"/"+name, grpc.ForceCodecV2(NewCodec()))
 	if err != nil {

@@ -114,10 +114,9 @@ type NodeTime struct {
 	Wall uint64
 	// LastPeer is the highest id of the nodes that share a shard with this one. It shows a client that its list of members is outdated.
 	LastPeer base.StoreID
-	// Ceiling is a version above which the node writes after a restart. A node of release 0.6 gives none.
+	// Ceiling is a version above which the node writes after a restart.
 	Ceiling uint64
 	// Visible is a version up to which no later read misses a write that the node proposes, whether before or after the response.
-	// A node of release 0.6 gives none.
 	Visible uint64
 }
 
@@ -153,7 +152,7 @@ type Probe struct {
 	High uint64
 	// Logged is at least NodeTime.Logged, and never 0.
 	Logged uint64
-	// Due is a time up to which the rows of the state at High have expired for good. It is 0 from a node of 0.6.0.
+	// Due is a time up to which the rows of the state at High have expired for good.
 	Due uint64
 }
 

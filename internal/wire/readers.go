@@ -12,8 +12,6 @@ const (
 	ProbeKeeps = 3 * time.Second
 	// ReaderKeeps is for a Renewal.
 	ReaderKeeps = time.Minute
-	// UnnamedKeeps is for a Renewal that names no reader, and thus cannot be ended.
-	UnnamedKeeps = 10 * time.Second
 )
 
 // The pauses between the renewals of a reader double from FirstRenewal to RenewalPause. The first renewal comes early, because a
@@ -31,7 +29,7 @@ const maxOwnerBytes = 128
 //
 // It is a request of the mode Timestamp with the version as At. After that of a TimestampOp, its key has u64 Reader | u8 flags | Owner.
 type Renewal struct {
-	// Reader is a random number that is the same in all renewals of one reader. It is 0 in those of a client of release 0.6.
+	// Reader is a random number that is the same in all renewals of one reader.
 	Reader  uint64
 	Version uint64
 	// Owner is who reads. Only a node can name one; for a client's request, the node fills it in.
@@ -65,8 +63,8 @@ func (r Renewal) Op() Op {
 // RenewalOf decodes a valid request. ok is false if it is no renewal.
 func RenewalOf(op *Op) (r Renewal, ok bool) {
 	const readerAt, flagsAt, ownerAt = 2, 10, 11
-	r.Version = op.At
-	if ok = op.Past == Timestamp && op.At != 0; ok && len(op.Key) >= ownerAt {
+	if ok = op.Past == Timestamp && op.At != 0 && len(op.Key) >= ownerAt; ok {
+		r.Version = op.At
 		r.Reader, r.Owner = binary.BigEndian.Uint64(op.Key[readerAt:]), string(op.Key[ownerAt:])
 		r.End, r.Borrowed = op.Key[flagsAt]&renewalEnds != 0, op.Key[flagsAt]&renewalBorrowed != 0
 		r.BestEffort = op.Key[flagsAt]&renewalBestEffort != 0
@@ -78,7 +76,7 @@ func RenewalOf(op *Op) (r Renewal, ok bool) {
 // lower ones are what a node says that never had the rows, or that cannot tell.
 type Loss uint8
 
-// The causes. A node of release 0.6 names none.
+// The causes.
 const (
 	LossUnknown Loss = iota
 	LossMoved

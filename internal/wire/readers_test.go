@@ -18,13 +18,9 @@ func TestARenewalRoundTrips(t *testing.T) {
 			t.Errorf("%+v decodes to %+v, %t", want, got, ok)
 		}
 	}
-	unnamed := TimestampOp()
-	if _, ok := RenewalOf(&unnamed); ok {
+	plain := TimestampOp()
+	if _, ok := RenewalOf(&plain); ok {
 		t.Error("a request for a timestamp counts as a renewal")
-	}
-	unnamed.At = 9
-	if got, ok := RenewalOf(&unnamed); !ok || got != (Renewal{Version: 9}) {
-		t.Errorf("a renewal without a reader decodes to %+v, %t", got, ok)
 	}
 	if long := (Renewal{Version: 1, Owner: strings.Repeat("x", 1<<20)}).Op(); long.Validate() != nil {
 		t.Error("a long owner makes the request invalid")

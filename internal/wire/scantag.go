@@ -70,7 +70,7 @@ func (o *Op) TakeScanTag() {
 }
 
 // Opening ends the payload of a page for a scan with Op.Opens, if the Lag of that page is not 0. A node leaves it out if it cannot prove
-// the version, or runs 0.6.0.
+// the version.
 type Opening struct {
 	// Version is one at which the page holds. It includes every acknowledged write of the whole range that the scan has asked for.
 	Version uint64

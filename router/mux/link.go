@@ -54,7 +54,6 @@ type stream struct {
 	FrameStream
 	cancel context.CancelFunc
 	traces bool          // its node takes trace contexts
-	opens  bool          // its node knows wire.Op.Opens, Tentative and Capped
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -161,9 +160,6 @@ func (l *link) probeLocked() {
 
 // queueLocked encodes an operation into the last frame.
 func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
-	if l.mu.stream == nil || !l.mu.stream.opens {
-		op.Opens, op.Tentative, op.Capped = false, false, false // a scan can do without
-	}
 	size := op.Size()
 	if op.Trace != nil {
 		size += wire.TraceContextSize
@@ -360,7 +356,7 @@ func (l *link) ensure() (*stream, error) {
 	l.redial.succeeded()
 	s = &stream{
 		FrameStream: fs, cancel: cancel, ended: make(chan struct{}),
-		traces: takesTraceContext(fs), opens: givesOpenings(fs),
+		traces: takesTraceContext(fs),
 	}
 	l.mu.Lock()
 	l.mu.stream, l.mu.down, l.mu.opening = s, nil, time.Time{}
@@ -614,10 +610,4 @@ func (l *link) shunnedLocked() bool {
 func takesTraceContext(s FrameStream) bool {
 	t, ok := s.(interface{ TakesTraceContext() bool })
 	return ok && t.TakesTraceContext()
-}
-
-// givesOpenings reports whether that node knows wire.Op.Opens.
-func givesOpenings(s FrameStream) bool {
-	t, ok := s.(interface{ GivesOpenings() bool })
-	return ok && t.GivesOpenings()
 }

@@ -1003,7 +1003,7 @@ func (*BatchStep_PutStamped) isBatchStep_Step() {}
 // PutStampedStep stores a value under a new key: the prefix and a stamp of 36 ASCII characters. The response has the key.
 // Stamps are unique, and grow with the order of commits and of their steps. So a reader that scans the prefix after its last
 // key misses no row. Writers of one prefix do not conflict. Later steps do not see the row. Keep other keys out of the prefix.
-// The step needs write permission for the prefix, and fails with INVALID_ARGUMENT until an upgrade from 0.6 is finalized.
+// The step needs write permission for the prefix.
 type PutStampedStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 4060 bytes.
@@ -1837,8 +1837,8 @@ type ScanResponse struct {
 	// also counts as a conflict.
 	ReadToken []byte `protobuf:"bytes,3,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"`
 	// Set with next, unless the read had max_staleness_ms or latest. Pass it in ReadOptions.state_token to read the next
-	// page in the same state. Without it, that page is of a newer state. The token may be missing until an upgrade from
-	// 0.6.0 is finalized, and after a read with track that had no token itself.
+	// page in the same state. Without it, that page is of a newer state. The token may be missing after a read with
+	// track that had no token itself.
 	StateToken    []byte `protobuf:"bytes,4,opt,name=state_token,json=stateToken,proto3" json:"state_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -92,8 +92,7 @@ type KVServiceClient interface {
 	// response has at most 4 MiB.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 	// Begin fixes a state of the rows, which includes every write that was acknowledged before the call. With the returned
-	// token, any node serves Get, MultiGet and Scan in that state. It takes no locks. Begin fails with UNIMPLEMENTED until
-	// an upgrade from 0.6.0 is finalized, because older nodes would ignore the token.
+	// token, any node serves Get, MultiGet and Scan in that state. It takes no locks.
 	Begin(ctx context.Context, in *BeginRequest, opts ...grpc.CallOption) (*BeginResponse, error)
 	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
 	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
@@ -275,8 +274,7 @@ type KVServiceServer interface {
 	// response has at most 4 MiB.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	// Begin fixes a state of the rows, which includes every write that was acknowledged before the call. With the returned
-	// token, any node serves Get, MultiGet and Scan in that state. It takes no locks. Begin fails with UNIMPLEMENTED until
-	// an upgrade from 0.6.0 is finalized, because older nodes would ignore the token.
+	// token, any node serves Get, MultiGet and Scan in that state. It takes no locks.
 	Begin(context.Context, *BeginRequest) (*BeginResponse, error)
 	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
 	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some

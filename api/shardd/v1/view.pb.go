@@ -1241,8 +1241,6 @@ type HoldShardsRequest struct {
 	Ranges []*ViewRange           `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The time after which the write pause ends automatically. 0 means the maximum.
 	LimitUs uint32 `protobuf:"varint,3,opt,name=limit_us,json=limitUs,proto3" json:"limit_us,omitempty"`
-	// Always true; nodes of 0.6.0 require it.
-	Reserved bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// Copy the reserved shards now, and keep the node's followers from applying entries until PinShards.
 	Copy bool `protobuf:"varint,5,opt,name=copy,proto3" json:"copy,omitempty"`
 	// The principal whose quota of views the copy counts against, if any.
@@ -1300,13 +1298,6 @@ func (x *HoldShardsRequest) GetLimitUs() uint32 {
 		return x.LimitUs
 	}
 	return 0
-}
-
-func (x *HoldShardsRequest) GetReserved() bool {
-	if x != nil {
-		return x.Reserved
-	}
-	return false
 }
 
 func (x *HoldShardsRequest) GetCopy() bool {
@@ -1454,8 +1445,6 @@ type PinShardsRequest struct {
 	Shards []*ShardPosition `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
 	// The principal whose quota of views the copy counts against, if any.
 	Principal string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
-	// Always true; nodes of 0.6.0 require it.
-	Reserved bool `protobuf:"varint,4,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// The node has reported a copy of the shards that it leads. The call fails if that copy is gone.
 	LeadersCopied bool `protobuf:"varint,5,opt,name=leaders_copied,json=leadersCopied,proto3" json:"leaders_copied,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1513,13 +1502,6 @@ func (x *PinShardsRequest) GetPrincipal() string {
 	return ""
 }
 
-func (x *PinShardsRequest) GetReserved() bool {
-	if x != nil {
-		return x.Reserved
-	}
-	return false
-}
-
 func (x *PinShardsRequest) GetLeadersCopied() bool {
 	if x != nil {
 		return x.LeadersCopied
@@ -1572,10 +1554,8 @@ func (x *PinShardsResponse) GetShardIds() []uint64 {
 }
 
 type ReleaseShardsRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	// Always true; nodes of 0.6.0 require it.
-	Reserved      bool `protobuf:"varint,3,opt,name=reserved,proto3" json:"reserved,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1615,13 +1595,6 @@ func (x *ReleaseShardsRequest) GetViewId() string {
 		return x.ViewId
 	}
 	return ""
-}
-
-func (x *ReleaseShardsRequest) GetReserved() bool {
-	if x != nil {
-		return x.Reserved
-	}
-	return false
 }
 
 type ReleaseShardsResponse struct {
@@ -2854,14 +2827,13 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12,\n" +
 	"\x06ranges\x18\x02 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x16\n" +
 	"\x06refuse\x18\x03 \x01(\bR\x06refuse\"\x15\n" +
-	"\x13DrainShardsResponse\"\xc3\x01\n" +
+	"\x13DrainShardsResponse\"\xad\x01\n" +
 	"\x11HoldShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12,\n" +
 	"\x06ranges\x18\x02 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x19\n" +
-	"\blimit_us\x18\x03 \x01(\rR\alimitUs\x12\x1a\n" +
-	"\breserved\x18\x04 \x01(\bR\breserved\x12\x12\n" +
+	"\blimit_us\x18\x03 \x01(\rR\alimitUs\x12\x12\n" +
 	"\x04copy\x18\x05 \x01(\bR\x04copy\x12\x1c\n" +
-	"\tprincipal\x18\x06 \x01(\tR\tprincipal\"|\n" +
+	"\tprincipal\x18\x06 \x01(\tR\tprincipalJ\x04\b\x04\x10\x05\"|\n" +
 	"\x12HoldShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12 \n" +
 	"\vreservation\x18\x02 \x01(\x04R\vreservation\x12\x16\n" +
@@ -2869,18 +2841,16 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\rShardPosition\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04wait\x18\x03 \x01(\bR\x04wait\"\xbe\x01\n" +
+	"\x04wait\x18\x03 \x01(\bR\x04wait\"\xa8\x01\n" +
 	"\x10PinShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
 	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1c\n" +
-	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12\x1a\n" +
-	"\breserved\x18\x04 \x01(\bR\breserved\x12%\n" +
-	"\x0eleaders_copied\x18\x05 \x01(\bR\rleadersCopied\"0\n" +
+	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12%\n" +
+	"\x0eleaders_copied\x18\x05 \x01(\bR\rleadersCopiedJ\x04\b\x04\x10\x05\"0\n" +
 	"\x11PinShardsResponse\x12\x1b\n" +
-	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"Q\n" +
+	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\";\n" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
-	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x1a\n" +
-	"\breserved\x18\x03 \x01(\bR\breservedJ\x04\b\x02\x10\x03\"0\n" +
+	"\aview_id\x18\x01 \x01(\tR\x06viewIdJ\x04\b\x02\x10\x03J\x04\b\x03\x10\x04\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +
 	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xa0\x02\n" +
 	"\bViewPlan\x12\x17\n" +

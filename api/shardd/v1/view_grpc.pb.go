@@ -368,7 +368,7 @@ const (
 type ViewPeerServiceClient interface {
 	// SurveyShards reserves the shards that the node leads, describes them, and says when it could pause their writes.
 	SurveyShards(ctx context.Context, in *SurveyShardsRequest, opts ...grpc.CallOption) (*SurveyShardsResponse, error)
-	// DrainShards waits for the prepared stamped puts of the reserved shards. Nodes of 0.6.0 have none, and are never called.
+	// DrainShards waits for the prepared stamped puts of the reserved shards.
 	DrainShards(ctx context.Context, in *DrainShardsRequest, opts ...grpc.CallOption) (*DrainShardsResponse, error)
 	// HoldShards pauses writes to the shards that the node leads, and responds once their committed entries are applied.
 	HoldShards(ctx context.Context, in *HoldShardsRequest, opts ...grpc.CallOption) (*HoldShardsResponse, error)
@@ -516,7 +516,7 @@ func (c *viewPeerServiceClient) ListCopies(ctx context.Context, in *ListCopiesRe
 type ViewPeerServiceServer interface {
 	// SurveyShards reserves the shards that the node leads, describes them, and says when it could pause their writes.
 	SurveyShards(context.Context, *SurveyShardsRequest) (*SurveyShardsResponse, error)
-	// DrainShards waits for the prepared stamped puts of the reserved shards. Nodes of 0.6.0 have none, and are never called.
+	// DrainShards waits for the prepared stamped puts of the reserved shards.
 	DrainShards(context.Context, *DrainShardsRequest) (*DrainShardsResponse, error)
 	// HoldShards pauses writes to the shards that the node leads, and responds once their committed entries are applied.
 	HoldShards(context.Context, *HoldShardsRequest) (*HoldShardsResponse, error)

@@ -423,7 +423,7 @@ func (*KeepChangesResponse) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_watch_internal_proto_rawDescGZIP(), []int{5}
 }
 
-type PollChangesRequest struct {
+type FollowChangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The whole range of the watch.
 	Start []byte `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
@@ -438,20 +438,20 @@ type PollChangesRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PollChangesRequest) Reset() {
-	*x = PollChangesRequest{}
+func (x *FollowChangesRequest) Reset() {
+	*x = FollowChangesRequest{}
 	mi := &file_shardd_v1_watch_internal_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PollChangesRequest) String() string {
+func (x *FollowChangesRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PollChangesRequest) ProtoMessage() {}
+func (*FollowChangesRequest) ProtoMessage() {}
 
-func (x *PollChangesRequest) ProtoReflect() protoreflect.Message {
+func (x *FollowChangesRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_shardd_v1_watch_internal_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -463,47 +463,47 @@ func (x *PollChangesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PollChangesRequest.ProtoReflect.Descriptor instead.
-func (*PollChangesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use FollowChangesRequest.ProtoReflect.Descriptor instead.
+func (*FollowChangesRequest) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_watch_internal_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *PollChangesRequest) GetStart() []byte {
+func (x *FollowChangesRequest) GetStart() []byte {
 	if x != nil {
 		return x.Start
 	}
 	return nil
 }
 
-func (x *PollChangesRequest) GetEnd() []byte {
+func (x *FollowChangesRequest) GetEnd() []byte {
 	if x != nil {
 		return x.End
 	}
 	return nil
 }
 
-func (x *PollChangesRequest) GetPieces() []*WatchPiece {
+func (x *FollowChangesRequest) GetPieces() []*WatchPiece {
 	if x != nil {
 		return x.Pieces
 	}
 	return nil
 }
 
-func (x *PollChangesRequest) GetWaitMs() uint32 {
+func (x *FollowChangesRequest) GetWaitMs() uint32 {
 	if x != nil {
 		return x.WaitMs
 	}
 	return 0
 }
 
-func (x *PollChangesRequest) GetMaxBytes() uint32 {
+func (x *FollowChangesRequest) GetMaxBytes() uint32 {
 	if x != nil {
 		return x.MaxBytes
 	}
 	return 0
 }
 
-type PollChangesResponse struct {
+type FollowChangesResponse struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	PackedEvents []byte                 `protobuf:"bytes,1,opt,name=packed_events,json=packedEvents,proto3" json:"packed_events,omitempty"`
 	Events       uint32                 `protobuf:"varint,2,opt,name=events,proto3" json:"events,omitempty"`
@@ -519,20 +519,20 @@ type PollChangesResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PollChangesResponse) Reset() {
-	*x = PollChangesResponse{}
+func (x *FollowChangesResponse) Reset() {
+	*x = FollowChangesResponse{}
 	mi := &file_shardd_v1_watch_internal_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PollChangesResponse) String() string {
+func (x *FollowChangesResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PollChangesResponse) ProtoMessage() {}
+func (*FollowChangesResponse) ProtoMessage() {}
 
-func (x *PollChangesResponse) ProtoReflect() protoreflect.Message {
+func (x *FollowChangesResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_shardd_v1_watch_internal_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -544,47 +544,47 @@ func (x *PollChangesResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PollChangesResponse.ProtoReflect.Descriptor instead.
-func (*PollChangesResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use FollowChangesResponse.ProtoReflect.Descriptor instead.
+func (*FollowChangesResponse) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_watch_internal_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *PollChangesResponse) GetPackedEvents() []byte {
+func (x *FollowChangesResponse) GetPackedEvents() []byte {
 	if x != nil {
 		return x.PackedEvents
 	}
 	return nil
 }
 
-func (x *PollChangesResponse) GetEvents() uint32 {
+func (x *FollowChangesResponse) GetEvents() uint32 {
 	if x != nil {
 		return x.Events
 	}
 	return 0
 }
 
-func (x *PollChangesResponse) GetPieces() []*WatchPiece {
+func (x *FollowChangesResponse) GetPieces() []*WatchPiece {
 	if x != nil {
 		return x.Pieces
 	}
 	return nil
 }
 
-func (x *PollChangesResponse) GetMore() bool {
+func (x *FollowChangesResponse) GetMore() bool {
 	if x != nil {
 		return x.More
 	}
 	return false
 }
 
-func (x *PollChangesResponse) GetNeedBytes() uint32 {
+func (x *FollowChangesResponse) GetNeedBytes() uint32 {
 	if x != nil {
 		return x.NeedBytes
 	}
 	return 0
 }
 
-func (x *PollChangesResponse) GetPushed() bool {
+func (x *FollowChangesResponse) GetPushed() bool {
 	if x != nil {
 		return x.Pushed
 	}
@@ -803,14 +803,14 @@ const file_shardd_v1_watch_internal_proto_rawDesc = "" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x12\n" +
 	"\x04drop\x18\x03 \x01(\bR\x04drop\"\x15\n" +
-	"\x13KeepChangesResponse\"\xa1\x01\n" +
-	"\x12PollChangesRequest\x12\x14\n" +
+	"\x13KeepChangesResponse\"\xa3\x01\n" +
+	"\x14FollowChangesRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12-\n" +
 	"\x06pieces\x18\x03 \x03(\v2\x15.shardd.v1.WatchPieceR\x06pieces\x12\x17\n" +
 	"\await_ms\x18\x04 \x01(\rR\x06waitMs\x12\x1b\n" +
-	"\tmax_bytes\x18\x05 \x01(\rR\bmaxBytes\"\xcc\x01\n" +
-	"\x13PollChangesResponse\x12#\n" +
+	"\tmax_bytes\x18\x05 \x01(\rR\bmaxBytes\"\xce\x01\n" +
+	"\x15FollowChangesResponse\x12#\n" +
 	"\rpacked_events\x18\x01 \x01(\fR\fpackedEvents\x12\x16\n" +
 	"\x06events\x18\x02 \x01(\rR\x06events\x12-\n" +
 	"\x06pieces\x18\x03 \x03(\v2\x15.shardd.v1.WatchPieceR\x06pieces\x12\x12\n" +
@@ -838,11 +838,10 @@ const file_shardd_v1_watch_internal_proto_rawDesc = "" +
 	"\x13OUTCOME_UNAVAILABLE\x10\x03\x12\x0f\n" +
 	"\vOUTCOME_GAP\x10\x042Z\n" +
 	"\x12SharedWatchService\x12D\n" +
-	"\aWatches\x12\x19.shardd.v1.WatchesRequest\x1a\x1a.shardd.v1.WatchesResponse(\x010\x012\x84\x02\n" +
-	"\x10WatchPeerService\x12R\n" +
-	"\rFollowChanges\x12\x1d.shardd.v1.PollChangesRequest\x1a\x1e.shardd.v1.PollChangesResponse(\x010\x01\x12N\n" +
-	"\vKeepChanges\x12\x1d.shardd.v1.KeepChangesRequest\x1a\x1e.shardd.v1.KeepChangesResponse(\x01\x12L\n" +
-	"\vPollChanges\x12\x1d.shardd.v1.PollChangesRequest\x1a\x1e.shardd.v1.PollChangesResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
+	"\aWatches\x12\x19.shardd.v1.WatchesRequest\x1a\x1a.shardd.v1.WatchesResponse(\x010\x012\xba\x01\n" +
+	"\x10WatchPeerService\x12V\n" +
+	"\rFollowChanges\x12\x1f.shardd.v1.FollowChangesRequest\x1a .shardd.v1.FollowChangesResponse(\x010\x01\x12N\n" +
+	"\vKeepChanges\x12\x1d.shardd.v1.KeepChangesRequest\x1a\x1e.shardd.v1.KeepChangesResponse(\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
 	file_shardd_v1_watch_internal_proto_rawDescOnce sync.Once
@@ -866,8 +865,8 @@ var file_shardd_v1_watch_internal_proto_goTypes = []any{
 	(*WatchDelivery)(nil),            // 4: shardd.v1.WatchDelivery
 	(*KeepChangesRequest)(nil),       // 5: shardd.v1.KeepChangesRequest
 	(*KeepChangesResponse)(nil),      // 6: shardd.v1.KeepChangesResponse
-	(*PollChangesRequest)(nil),       // 7: shardd.v1.PollChangesRequest
-	(*PollChangesResponse)(nil),      // 8: shardd.v1.PollChangesResponse
+	(*FollowChangesRequest)(nil),     // 7: shardd.v1.FollowChangesRequest
+	(*FollowChangesResponse)(nil),    // 8: shardd.v1.FollowChangesResponse
 	(*WatchPiece)(nil),               // 9: shardd.v1.WatchPiece
 	(*KeepChangesRequest_Range)(nil), // 10: shardd.v1.KeepChangesRequest.Range
 	(*WatchRequest)(nil),             // 11: shardd.v1.WatchRequest
@@ -877,19 +876,17 @@ var file_shardd_v1_watch_internal_proto_depIdxs = []int32{
 	11, // 1: shardd.v1.WatchCommand.start:type_name -> shardd.v1.WatchRequest
 	4,  // 2: shardd.v1.WatchesResponse.deliveries:type_name -> shardd.v1.WatchDelivery
 	10, // 3: shardd.v1.KeepChangesRequest.ranges:type_name -> shardd.v1.KeepChangesRequest.Range
-	9,  // 4: shardd.v1.PollChangesRequest.pieces:type_name -> shardd.v1.WatchPiece
-	9,  // 5: shardd.v1.PollChangesResponse.pieces:type_name -> shardd.v1.WatchPiece
+	9,  // 4: shardd.v1.FollowChangesRequest.pieces:type_name -> shardd.v1.WatchPiece
+	9,  // 5: shardd.v1.FollowChangesResponse.pieces:type_name -> shardd.v1.WatchPiece
 	0,  // 6: shardd.v1.WatchPiece.outcome:type_name -> shardd.v1.WatchPiece.Outcome
 	1,  // 7: shardd.v1.SharedWatchService.Watches:input_type -> shardd.v1.WatchesRequest
-	7,  // 8: shardd.v1.WatchPeerService.FollowChanges:input_type -> shardd.v1.PollChangesRequest
+	7,  // 8: shardd.v1.WatchPeerService.FollowChanges:input_type -> shardd.v1.FollowChangesRequest
 	5,  // 9: shardd.v1.WatchPeerService.KeepChanges:input_type -> shardd.v1.KeepChangesRequest
-	7,  // 10: shardd.v1.WatchPeerService.PollChanges:input_type -> shardd.v1.PollChangesRequest
-	3,  // 11: shardd.v1.SharedWatchService.Watches:output_type -> shardd.v1.WatchesResponse
-	8,  // 12: shardd.v1.WatchPeerService.FollowChanges:output_type -> shardd.v1.PollChangesResponse
-	6,  // 13: shardd.v1.WatchPeerService.KeepChanges:output_type -> shardd.v1.KeepChangesResponse
-	8,  // 14: shardd.v1.WatchPeerService.PollChanges:output_type -> shardd.v1.PollChangesResponse
-	11, // [11:15] is the sub-list for method output_type
-	7,  // [7:11] is the sub-list for method input_type
+	3,  // 10: shardd.v1.SharedWatchService.Watches:output_type -> shardd.v1.WatchesResponse
+	8,  // 11: shardd.v1.WatchPeerService.FollowChanges:output_type -> shardd.v1.FollowChangesResponse
+	6,  // 12: shardd.v1.WatchPeerService.KeepChanges:output_type -> shardd.v1.KeepChangesResponse
+	10, // [10:13] is the sub-list for method output_type
+	7,  // [7:10] is the sub-list for method input_type
 	7,  // [7:7] is the sub-list for extension type_name
 	7,  // [7:7] is the sub-list for extension extendee
 	0,  // [0:7] is the sub-list for field type_name

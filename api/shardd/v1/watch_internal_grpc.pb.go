@@ -125,7 +125,6 @@ var SharedWatchService_ServiceDesc = grpc.ServiceDesc{
 const (
 	WatchPeerService_FollowChanges_FullMethodName = "/shardd.v1.WatchPeerService/FollowChanges"
 	WatchPeerService_KeepChanges_FullMethodName   = "/shardd.v1.WatchPeerService/KeepChanges"
-	WatchPeerService_PollChanges_FullMethodName   = "/shardd.v1.WatchPeerService/PollChanges"
 )
 
 // WatchPeerServiceClient is the client API for WatchPeerService service.
@@ -137,11 +136,9 @@ type WatchPeerServiceClient interface {
 	// FollowChanges pushes the changes after the positions in the first request. Each request grants memory for one response,
 	// and the later ones have only wait_ms and max_bytes. A response names only the subranges that have news. The node stops
 	// sending a subrange once it has reported it as unavailable, or as a gap.
-	FollowChanges(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PollChangesRequest, PollChangesResponse], error)
+	FollowChanges(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowChangesRequest, FollowChangesResponse], error)
 	// KeepChanges makes the node keep the changes of ranges until they are dropped or the stream ends, and for another minute.
 	KeepChanges(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[KeepChangesRequest, KeepChangesResponse], error)
-	// PollChanges is what nodes of 0.6.0 have instead. It is one response of FollowChanges, or without subranges, a KeepChanges.
-	PollChanges(ctx context.Context, in *PollChangesRequest, opts ...grpc.CallOption) (*PollChangesResponse, error)
 }
 
 type watchPeerServiceClient struct {
@@ -152,18 +149,18 @@ func NewWatchPeerServiceClient(cc grpc.ClientConnInterface) WatchPeerServiceClie
 	return &watchPeerServiceClient{cc}
 }
 
-func (c *watchPeerServiceClient) FollowChanges(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PollChangesRequest, PollChangesResponse], error) {
+func (c *watchPeerServiceClient) FollowChanges(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowChangesRequest, FollowChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &WatchPeerService_ServiceDesc.Streams[0], WatchPeerService_FollowChanges_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[PollChangesRequest, PollChangesResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[FollowChangesRequest, FollowChangesResponse]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type WatchPeerService_FollowChangesClient = grpc.BidiStreamingClient[PollChangesRequest, PollChangesResponse]
+type WatchPeerService_FollowChangesClient = grpc.BidiStreamingClient[FollowChangesRequest, FollowChangesResponse]
 
 func (c *watchPeerServiceClient) KeepChanges(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[KeepChangesRequest, KeepChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -178,16 +175,6 @@ func (c *watchPeerServiceClient) KeepChanges(ctx context.Context, opts ...grpc.C
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type WatchPeerService_KeepChangesClient = grpc.ClientStreamingClient[KeepChangesRequest, KeepChangesResponse]
 
-func (c *watchPeerServiceClient) PollChanges(ctx context.Context, in *PollChangesRequest, opts ...grpc.CallOption) (*PollChangesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PollChangesResponse)
-	err := c.cc.Invoke(ctx, WatchPeerService_PollChanges_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // WatchPeerServiceServer is the server API for WatchPeerService service.
 // All implementations must embed UnimplementedWatchPeerServiceServer
 // for forward compatibility.
@@ -197,11 +184,9 @@ type WatchPeerServiceServer interface {
 	// FollowChanges pushes the changes after the positions in the first request. Each request grants memory for one response,
 	// and the later ones have only wait_ms and max_bytes. A response names only the subranges that have news. The node stops
 	// sending a subrange once it has reported it as unavailable, or as a gap.
-	FollowChanges(grpc.BidiStreamingServer[PollChangesRequest, PollChangesResponse]) error
+	FollowChanges(grpc.BidiStreamingServer[FollowChangesRequest, FollowChangesResponse]) error
 	// KeepChanges makes the node keep the changes of ranges until they are dropped or the stream ends, and for another minute.
 	KeepChanges(grpc.ClientStreamingServer[KeepChangesRequest, KeepChangesResponse]) error
-	// PollChanges is what nodes of 0.6.0 have instead. It is one response of FollowChanges, or without subranges, a KeepChanges.
-	PollChanges(context.Context, *PollChangesRequest) (*PollChangesResponse, error)
 	mustEmbedUnimplementedWatchPeerServiceServer()
 }
 
@@ -212,14 +197,11 @@ type WatchPeerServiceServer interface {
 // pointer dereference when methods are called.
 type UnimplementedWatchPeerServiceServer struct{}
 
-func (UnimplementedWatchPeerServiceServer) FollowChanges(grpc.BidiStreamingServer[PollChangesRequest, PollChangesResponse]) error {
+func (UnimplementedWatchPeerServiceServer) FollowChanges(grpc.BidiStreamingServer[FollowChangesRequest, FollowChangesResponse]) error {
 	return status.Error(codes.Unimplemented, "method FollowChanges not implemented")
 }
 func (UnimplementedWatchPeerServiceServer) KeepChanges(grpc.ClientStreamingServer[KeepChangesRequest, KeepChangesResponse]) error {
 	return status.Error(codes.Unimplemented, "method KeepChanges not implemented")
-}
-func (UnimplementedWatchPeerServiceServer) PollChanges(context.Context, *PollChangesRequest) (*PollChangesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PollChanges not implemented")
 }
 func (UnimplementedWatchPeerServiceServer) mustEmbedUnimplementedWatchPeerServiceServer() {}
 func (UnimplementedWatchPeerServiceServer) testEmbeddedByValue()                          {}
@@ -243,11 +225,11 @@ func RegisterWatchPeerServiceServer(s grpc.ServiceRegistrar, srv WatchPeerServic
 }
 
 func _WatchPeerService_FollowChanges_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(WatchPeerServiceServer).FollowChanges(&grpc.GenericServerStream[PollChangesRequest, PollChangesResponse]{ServerStream: stream})
+	return srv.(WatchPeerServiceServer).FollowChanges(&grpc.GenericServerStream[FollowChangesRequest, FollowChangesResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type WatchPeerService_FollowChangesServer = grpc.BidiStreamingServer[PollChangesRequest, PollChangesResponse]
+type WatchPeerService_FollowChangesServer = grpc.BidiStreamingServer[FollowChangesRequest, FollowChangesResponse]
 
 func _WatchPeerService_KeepChanges_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(WatchPeerServiceServer).KeepChanges(&grpc.GenericServerStream[KeepChangesRequest, KeepChangesResponse]{ServerStream: stream})
@@ -256,36 +238,13 @@ func _WatchPeerService_KeepChanges_Handler(srv interface{}, stream grpc.ServerSt
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type WatchPeerService_KeepChangesServer = grpc.ClientStreamingServer[KeepChangesRequest, KeepChangesResponse]
 
-func _WatchPeerService_PollChanges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PollChangesRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(WatchPeerServiceServer).PollChanges(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: WatchPeerService_PollChanges_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(WatchPeerServiceServer).PollChanges(ctx, req.(*PollChangesRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // WatchPeerService_ServiceDesc is the grpc.ServiceDesc for WatchPeerService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
 var WatchPeerService_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "shardd.v1.WatchPeerService",
 	HandlerType: (*WatchPeerServiceServer)(nil),
-	Methods: []grpc.MethodDesc{
-		{
-			MethodName: "PollChanges",
-			Handler:    _WatchPeerService_PollChanges_Handler,
-		},
-	},
+	Methods:     []grpc.MethodDesc{},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "FollowChanges",

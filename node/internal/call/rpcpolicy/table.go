@@ -121,7 +121,6 @@ var table = map[string]Policy{
 	pb.SharedWatchService_Watches_FullMethodName:     {Allow: ByKeys}, // each of its watches
 	pb.WatchPeerService_FollowChanges_FullMethodName: {Allow: Nodes},
 	pb.WatchPeerService_KeepChanges_FullMethodName:   {Allow: Nodes},
-	pb.WatchPeerService_PollChanges_FullMethodName:   {Allow: Nodes},
 
 	pb.KeyspaceService_CreateKeyspace_FullMethodName:    {Allow: Admins, retry: idempotent, AuditResult: keyspaceResult},
 	pb.KeyspaceService_ListKeyspaces_FullMethodName:     {Allow: Admins, retry: readOnly},

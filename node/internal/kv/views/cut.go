@@ -309,7 +309,7 @@ func (t *try) newHoldRequest(ctx context.Context) *pb.HoldShardsRequest {
 func (t *try) hold(ctx context.Context) error {
 	s := t.s
 	req := t.newHoldRequest(ctx)
-	req.Reserved, req.Copy, req.Principal = true, !t.cutOnly, t.share
+	req.Copy, req.Principal = !t.cutOnly, t.share
 	hold := bind(s, s.HoldShards, peerClient.HoldShards)
 	if req.Copy {
 		t.asked = distinct(append(t.asked, t.followers...))
@@ -340,7 +340,7 @@ func (t *try) hold(ctx context.Context) error {
 // release ends the holds. Its beginning is the moment of the cut.
 func (t *try) release(ctx context.Context) error {
 	t.moment = t.s.cfg.Clock.Wall()
-	s, reqs := t.s, toEach(t.leaders, &pb.ReleaseShardsRequest{ViewId: t.id, Reserved: true})
+	s, reqs := t.s, toEach(t.leaders, &pb.ReleaseShardsRequest{ViewId: t.id})
 	return callAll(s, bind(s, s.ReleaseShards, peerClient.ReleaseShards), reqs).Each(ctx,
 		func(_ base.StoreID, resp *pb.ReleaseShardsResponse) error {
 			t.heldUS = max(t.heldUS, resp.HeldUs)

@@ -281,7 +281,7 @@ func (t *try) callPin() {
 		for i, asked := range t.pinning[node] {
 			shards[i] = &pb.ShardPosition{ShardId: uint64(asked.Shard), Index: asked.Index, Wait: asked.Wait}
 		}
-		reqs[node] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.share, Shards: shards, Reserved: true, LeadersCopied: t.copied[node]}
+		reqs[node] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.share, Shards: shards, LeadersCopied: t.copied[node]}
 	}
 	t.asked = distinct(slices.AppendSeq(slices.Clone(t.asked), maps.Keys(reqs)))
 	t.pins = callAll(s, bind(s, s.PinShards, peerClient.PinShards), reqs)

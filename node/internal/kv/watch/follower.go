@@ -148,7 +148,7 @@ func (f *follower) linkLocked() {
 	for node := range gains {
 		ctx, cancel := context.WithCancel(f.ctx)
 		f.links[node] = cancel
-		req := &pb.PollChangesRequest{Start: f.r.span.Start, End: f.r.span.End, Pieces: own[node]}
+		req := &pb.FollowChangesRequest{Start: f.r.span.Start, End: f.r.span.End, Pieces: own[node]}
 		f.s.running.Go(func() { f.read(ctx, node, req) })
 	}
 	if lost := own[0]; lost != nil && !f.lookingUp {
@@ -161,7 +161,7 @@ func (f *follower) linkLocked() {
 }
 
 // read passes on the responses of one link, until ctx ends.
-func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.PollChangesRequest) {
+func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.FollowChangesRequest) {
 	fail := func(err error) { f.locked(ctx, func() { f.takeLocked(f.failureLocked(node, err)) }) } // which ends ctx
 	// The timer does not wait for next, because no context interrupts a read of a stalled disk.
 	silent := time.AfterFunc(heartbeat+linkTimeout, func() { fail(context.DeadlineExceeded) })
@@ -248,7 +248,7 @@ func (f *follower) readOnLocked() {
 
 // failureLocked returns a response which says that all keys of a node are unavailable.
 func (f *follower) failureLocked(node base.StoreID, err error) *poll {
-	resp := &pb.PollChangesResponse{}
+	resp := &pb.FollowChangesResponse{}
 	for _, p := range f.pieces {
 		if p.Value.node == node {
 			failed := pieceAt([]byte(p.Start), []byte(p.End), p.Value.Position, 0)

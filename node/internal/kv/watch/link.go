@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
@@ -28,7 +27,7 @@ const linkTimeout = confirmTimeout + 2*time.Second
 type link func(r *room, wait bool) (*poll, error)
 
 // connect returns a link to the tail of some pieces on a node. It lasts until ctx ends.
-func (s *Service) connect(ctx context.Context, node base.StoreID, history *changelog.History, req *pb.PollChangesRequest) link {
+func (s *Service) connect(ctx context.Context, node base.StoreID, history *changelog.History, req *pb.FollowChangesRequest) link {
 	if node != s.cfg.Node {
 		return (&remoteTail{s: s, ctx: ctx, node: node, first: req}).next
 	}
@@ -41,28 +40,23 @@ type remoteTail struct {
 	s      *Service
 	ctx    context.Context
 	node   base.StoreID
-	first  *pb.PollChangesRequest
+	first  *pb.FollowChangesRequest
 	stream grpc.ClientStream // nil until the first request
-	polls  bool              // the node is of 0.6.0
 }
 
 func (t *remoteTail) next(r *room, wait bool) (*poll, error) {
-	req := &pb.PollChangesRequest{}
-	if t.stream == nil || t.polls {
+	req := &pb.FollowChangesRequest{}
+	if t.stream == nil {
 		req.Start, req.End, req.Pieces = t.first.Start, t.first.End, t.first.Pieces
 	}
 	req.MaxBytes = uint32(r.size())
 	if wait && !slices.ContainsFunc(req.Pieces, func(p *pb.WatchPiece) bool { return p.Outcome != served }) {
 		req.WaitMs = uint32(heartbeat.Milliseconds())
 	}
-	p := &poll{resp: &pb.PollChangesResponse{}, builder: builder{room: r}}
+	p := &poll{resp: &pb.FollowChangesResponse{}, builder: builder{room: r}}
 	reply := &rpc.Spliced{Message: p.resp, Field: polledEvents}
 	if err := t.exchange(req, reply); err != nil {
 		return nil, err
-	}
-	if t.polls { // its node keeps no positions
-		t.first.Pieces = slices.DeleteFunc(slices.Clone(p.resp.Pieces), func(a *pb.WatchPiece) bool { return a.Outcome != served && a.Outcome != later })
-		sortPieces(t.first.Pieces)
 	}
 	for _, part := range reply.Parts {
 		p.bytes += len(part)
@@ -75,28 +69,22 @@ func (t *remoteTail) next(r *room, wait bool) (*poll, error) {
 	return p, nil
 }
 
-func (t *remoteTail) exchange(req *pb.PollChangesRequest, reply *rpc.Spliced) (err error) {
-	if t.stream != nil && !t.polls {
-		_ = t.stream.SendMsg(req) // RecvMsg has the reason
-		return t.stream.RecvMsg(reply)
-	}
-	cc, err := t.s.cfg.Dial(t.node)
-	if err != nil {
-		return err
-	}
+func (t *remoteTail) exchange(req *pb.FollowChangesRequest, reply *rpc.Spliced) error {
 	if t.stream == nil {
-		if t.stream, err = pb.NewWatchPeerServiceClient(cc).FollowChanges(t.ctx); err == nil {
-			err = t.exchange(req, reply)
+		cc, err := t.s.cfg.Dial(t.node)
+		if err != nil {
+			return err
 		}
-		if t.polls = status.Code(err) == codes.Unimplemented; !t.polls {
+		if t.stream, err = pb.NewWatchPeerServiceClient(cc).FollowChanges(t.ctx); err != nil {
 			return err
 		}
 	}
-	return cc.Invoke(t.ctx, pb.WatchPeerService_PollChanges_FullMethodName, req, reply)
+	_ = t.stream.SendMsg(req) // RecvMsg has the reason
+	return t.stream.RecvMsg(reply)
 }
 
 // openFor checks the first request of another node, and opens the history of its range.
-func (s *Service) openFor(req *pb.PollChangesRequest) (*changelog.History, error) {
+func (s *Service) openFor(req *pb.FollowChangesRequest) (*changelog.History, error) {
 	last, valid := req.Start, len(req.Start) > 0 && string(req.Start) < string(req.End)
 	for _, p := range req.Pieces {
 		valid = valid && string(last) <= string(p.Start) && string(p.Start) < string(p.End) && p.Phase <= uint32(feed.Following)
@@ -148,37 +136,4 @@ func (s *Service) serveTail(ctx context.Context, stream pb.WatchPeerService_Foll
 		}
 	}
 	return err
-}
-
-// PollChanges serves a call of WatchPeerService.PollChanges. The result stands for a PollChangesResponse.
-func (s *Service) PollChanges(call context.Context, req *pb.PollChangesRequest) (*rpc.Spliced, error) {
-	if err := s.enter(); err != nil {
-		return nil, err
-	}
-	defer s.running.Done()
-	ctx, cancel := context.WithCancelCause(call)
-	defer cancel(nil)
-	defer context.AfterFunc(s.ctx, func() { cancel(s.stopping()) })()
-	history, err := s.openFor(req)
-	if err != nil {
-		return nil, err
-	}
-	defer history.Close()
-	if len(req.Pieces) == 0 {
-		ctxutil.Sleep(ctx, time.Duration(req.WaitMs)*time.Millisecond)
-	}
-	r := s.newRoom(s.forNodes, "")
-	defer r.release()
-	t := s.newTail(history, req)
-	p, err := t.nextForNode(ctx, r, 0, req.MaxBytes, false)
-	if err == nil && len(req.Pieces) > 0 && req.WaitMs > 0 && !p.urgent && !p.resp.More && p.count == 0 {
-		p, err = t.nextForNode(ctx, r, 0, req.MaxBytes, true)
-	}
-	if err == nil && p.refused > 0 && p.held <= smallResponse {
-		p, err = s.newTail(history, req).nextForNode(ctx, r, p.refused, req.MaxBytes, false)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return &rpc.Spliced{Message: p.resp, Field: polledEvents, Parts: p.parts, Gone: lend(call, r).end, Call: call}, nil
 }

@@ -88,10 +88,12 @@ func TestAPollKeepsToTheMemoryOfItsCaller(t *testing.T) {
 		c := start(t, 1)
 		c.putRows("a", 10)
 		start, end := base.UserKey([]byte("a")), base.UserKey([]byte("b"))
-		poll := func(maxBytes uint32) *pb.PollChangesResponse {
-			resp, err := pb.NewWatchPeerServiceClient(c.dial(c.Endpoints()[0])).PollChanges(c.ctx, &pb.PollChangesRequest{
-				Start: start, End: end, Pieces: []*pb.WatchPiece{{Start: start, End: end}}, MaxBytes: maxBytes,
-			})
+		poll := func(maxBytes uint32) *pb.FollowChangesResponse {
+			stream, err := pb.NewWatchPeerServiceClient(c.dial(c.Endpoints()[0])).FollowChanges(c.ctx)
+			c.check(err)
+			defer stream.CloseSend()
+			c.check(stream.Send(&pb.FollowChangesRequest{Start: start, End: end, Pieces: []*pb.WatchPiece{{Start: start, End: end}}, MaxBytes: maxBytes}))
+			resp, err := stream.Recv()
 			c.check(err)
 			return resp
 		}
@@ -101,7 +103,7 @@ func TestAPollKeepsToTheMemoryOfItsCaller(t *testing.T) {
 				t.Errorf("with %d bytes: %d events of %d bytes, and needs %d", maxBytes, resp.Events, len(resp.PackedEvents), resp.NeedBytes)
 			}
 		}
-		if resp := poll(0); resp.Events != 10 || resp.More { // as from a node that does not know the field
+		if resp := poll(0); resp.Events != 10 || resp.More {
 			t.Errorf("without a bound: %d events", resp.Events)
 		}
 	})

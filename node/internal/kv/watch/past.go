@@ -77,7 +77,7 @@ func (p *poll) readPast(src source, limit int) {
 		}
 		p.answer(from, outcome, nil)
 	}
-	if p.urgent, src.Span.Start = true, page.End; string(src.Span.Start) < string(src.Span.End) {
+	if src.Span.Start = page.End; string(src.Span.Start) < string(src.Span.End) {
 		p.answer(src, later, nil)
 	}
 }

@@ -63,9 +63,8 @@ func pieceAt(start, end []byte, p feed.Position, offset uint64) *pb.WatchPiece {
 // poll collects a response.
 type poll struct {
 	builder
-	resp   *pb.PollChangesResponse // without the events
-	urgent bool                    // worth sending even without events
-	offset uint64                  // in the history, behind what was read
+	resp   *pb.FollowChangesResponse // without the events
+	offset uint64                    // in the history, behind what was read
 }
 
 // source is keys at one position in one replica.
@@ -85,7 +84,7 @@ func (p *poll) answer(src source, outcome pb.WatchPiece_Outcome, why error) {
 	case later:
 		p.resp.More = true
 	default:
-		out.Reason, p.urgent = why.Error(), true
+		out.Reason = why.Error()
 	}
 	if src.Desc != nil {
 		out.Nodes = nodesOf(src.Desc)
@@ -216,13 +215,11 @@ func (p *poll) readChanges(history *changelog.History, sources []source) (rest [
 	}
 	p.resp.More = p.resp.More || excerpt.More
 	for _, src := range sources {
-		before := src.reader
 		for _, piece := range at.Within(string(src.Span.Start), string(src.Span.End)) {
 			now := piece.Value
 			if now.Epoch = src.replica.Epoch; !excerpt.More {
 				now.Stamp, now.Mark = max(now.Stamp, src.replica.Stamp), max(now.Mark, src.replica.Mark)
 			}
-			p.urgent = p.urgent || before.Mark < before.Stamp && now.Mark > before.Mark // the mark has lagged behind the events
 			src.Span, src.reader = wire.Span{Start: []byte(piece.Start), End: []byte(piece.End)}, now
 			p.answer(src, served, nil)
 		}
@@ -331,7 +328,7 @@ func (p *poll) readRows(sources []source, maxBytes int) {
 		default:
 			done := src
 			done.Span.End, done.reader = page.End, src.replica
-			done.reader.Stamp, done.reader.Mark, p.urgent = page.Stamp, max(src.reader.Mark, src.replica.Mark), true
+			done.reader.Stamp, done.reader.Mark = page.Stamp, max(src.reader.Mark, src.replica.Mark)
 			p.answer(done, served, nil)
 			if src.Span.Start = page.End; string(src.Span.Start) < string(src.Span.End) {
 				p.answer(src, later, nil)

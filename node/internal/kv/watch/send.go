@@ -19,7 +19,7 @@ const (
 	// publicEvents and publicBytes end a response that is not packed. Its events are copies, which have no room of their own.
 	publicEvents = 128
 	publicBytes  = 32 << 10
-	// packedEvents is the number of that field in WatchResponse, polledEvents in PollChangesResponse, and sharedEvents in WatchesResponse.
+	// packedEvents is the number of that field in WatchResponse, polledEvents in FollowChangesResponse, and sharedEvents in WatchesResponse.
 	packedEvents, polledEvents, sharedEvents = 4, 1, 1
 )
 

@@ -3,12 +3,9 @@ package watch
 import (
 	"context"
 	"maps"
-	"slices"
 	"time"
 
 	"golang.org/x/time/rate"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
@@ -26,8 +23,6 @@ const (
 	// A request costs more than the start of a watch, so there are at most requestsAtOnce in each period of requestsEvery. No watch
 	// waits for them: the other node has the recent changes of all keys anyway.
 	requestsAtOnce, requestsEvery = 10, markEvery
-	// renewEvery is how often a node of 0.6.0 is reminded of a range. It keeps one for a minute.
-	renewEvery = 20 * time.Second
 )
 
 // standby is the ranges that another node keeps for this one. Service.mu guards the maps.
@@ -55,13 +50,8 @@ func (s *Service) keepLocked(node base.StoreID, b bounds, keep bool) {
 
 // runStandby returns when the node has no ranges left to keep.
 func (s *Service) runStandby(node base.StoreID, sb *standby) {
-	var renewed map[bounds]time.Time
-	for pause := time.Duration(0); ctxutil.Sleep(s.ctx, pause) && s.resend(node, sb); {
-		if status.Code(s.sendRanges(node, sb)) == codes.Unimplemented {
-			renewed, pause = s.renewRanges(node, sb, renewed), heartbeat
-		} else {
-			renewed, pause = nil, retryPause
-		}
+	for pause := time.Duration(0); ctxutil.Sleep(s.ctx, pause) && s.resend(node, sb); pause = retryPause {
+		s.sendRanges(node, sb)
 	}
 }
 
@@ -76,20 +66,23 @@ func (s *Service) resend(node base.StoreID, sb *standby) bool {
 }
 
 // sendRanges serves one stream, until it breaks or has had no ranges for a heartbeat.
-func (s *Service) sendRanges(node base.StoreID, sb *standby) error {
+func (s *Service) sendRanges(node base.StoreID, sb *standby) {
 	cc, err := s.cfg.Dial(node)
 	if err != nil {
-		return err
+		return
 	}
-	ctx, end := context.WithCancelCause(s.ctx)
-	defer end(nil)
+	ctx, end := context.WithCancel(s.ctx)
+	defer end()
 	stream, err := pb.NewWatchPeerServiceClient(cc).KeepChanges(ctx)
 	if err != nil {
-		return err
+		return
 	}
 	// Context ends gRPC's own retries, during which a Send would block on a lock until there is a new connection.
 	_ = stream.Context()
-	s.running.Go(func() { end(stream.RecvMsg(&pb.KeepChangesResponse{})) })
+	s.running.Go(func() {
+		defer end()
+		_ = stream.RecvMsg(&pb.KeepChangesResponse{}) // returns when the stream breaks
+	})
 	limiter := rate.NewLimiter(rate.Every(requestsEvery/requestsAtOnce), requestsAtOnce)
 	for isIdle := false; ctx.Err() == nil; {
 		req := &pb.KeepChangesRequest{}
@@ -106,12 +99,12 @@ func (s *Service) sendRanges(node base.StoreID, sb *standby) error {
 		switch {
 		case len(req.Ranges) > 0:
 			isIdle = false
-			_ = stream.Send(req) // RecvMsg has the reason
+			_ = stream.Send(req) // RecvMsg notices a failure
 			if len(req.Ranges) < rangesPerRequest {
 				_ = limiter.Wait(ctx)
 			}
 		case isIdle && isEmpty:
-			return nil
+			return
 		default:
 			select {
 			case <-time.After(heartbeat):
@@ -121,28 +114,6 @@ func (s *Service) sendRanges(node base.StoreID, sb *standby) error {
 			}
 		}
 	}
-	return context.Cause(ctx)
-}
-
-// renewRanges is sendRanges for a node of 0.6.0. It returns when each range was last sent.
-func (s *Service) renewRanges(node base.StoreID, sb *standby, last map[bounds]time.Time) map[bounds]time.Time {
-	s.mu.Lock()
-	ranges := slices.Collect(maps.Keys(sb.ranges))
-	s.mu.Unlock()
-	ctx, cancel := context.WithTimeout(s.ctx, linkTimeout)
-	defer cancel()
-	cc, err := s.cfg.Dial(node)
-	renewed := make(map[bounds]time.Time, len(ranges))
-	for _, b := range ranges {
-		if at, ok := last[b]; ok && time.Since(at) < renewEvery {
-			renewed[b] = at
-		} else if err == nil {
-			if _, err = pb.NewWatchPeerServiceClient(cc).PollChanges(ctx, &pb.PollChangesRequest{Start: []byte(b.start), End: []byte(b.end)}); err == nil {
-				renewed[b] = time.Now()
-			}
-		}
-	}
-	return renewed
 }
 
 // KeepChanges serves a call of WatchPeerService.KeepChanges.
@@ -166,7 +137,7 @@ func (s *Service) keepRanges(stream pb.WatchPeerService_KeepChangesServer) error
 			b := bounds{string(r.Start), string(r.End)}
 			h := kept[b]
 			if h == nil { // even if it is dropped already, because its watcher may come back
-				if h, err = s.openFor(&pb.PollChangesRequest{Start: r.Start, End: r.End}); err != nil {
+				if h, err = s.openFor(&pb.FollowChangesRequest{Start: r.Start, End: r.End}); err != nil {
 					return err
 				}
 			}

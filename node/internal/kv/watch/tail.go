@@ -46,7 +46,7 @@ const idleGrid = markEvery / 10
 // notPushed is the position of keys that are pending or served elsewhere. No change follows it.
 var notPushed = feed.Position{Stamp: math.MaxUint64}
 
-func (s *Service) newTail(history *changelog.History, req *pb.PollChangesRequest) *tail {
+func (s *Service) newTail(history *changelog.History, req *pb.FollowChangesRequest) *tail {
 	at := feed.Map[feed.Position]{{Start: string(req.Start), End: string(req.End), Value: notPushed}}
 	return &tail{s: s, history: history, at: at, pending: slices.Clone(req.Pieces), width: len(req.Pieces), timer: time.NewTimer(heartbeat)}
 }
@@ -59,7 +59,7 @@ func (t *tail) next(ctx context.Context, r *room, most int, wait bool) (*poll, e
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}
-		p := &poll{resp: &pb.PollChangesResponse{}, builder: builder{room: r, most: most}}
+		p := &poll{resp: &pb.FollowChangesResponse{}, builder: builder{room: r, most: most}}
 		if err := t.read(ctx, p, confirm); err != nil {
 			return nil, err
 		}

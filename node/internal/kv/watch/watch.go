@@ -35,6 +35,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/budget"
@@ -95,6 +96,8 @@ type Config struct {
 //
 // Locks are taken in this order: watchedRange.mu, then Service.mu or session.mu.
 type Service struct {
+	pb.UnimplementedWatchPeerServiceServer
+
 	cfg       Config
 	began     time.Time
 	open      quota.Slots
