@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -39,10 +38,6 @@ func writeError(op string, key, steps []byte, err error) *OpError {
 	e := opError(op, keyOfStep(key), err).(*OpError)
 	for _, placeholder := range wire.Placeholders(steps) {
 		e.unresolved.stamped = (&wire.Sub{Code: wire.OpStampUntil, Key: placeholder}).Append(e.unresolved.stamped)
-	}
-	// That is how a node of release 0.6 refuses a step that it does not know.
-	if e.unresolved.stamped != nil && errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "is not supported as a step") {
-		e.Err = fmt.Errorf("%w: %s", ErrInvalid, wire.StampsNeedUpgrade)
 	}
 	return e
 }

@@ -18,7 +18,7 @@ const StampSize = wire.StampSize
 // Stamps are unique, and grow with the order of commits. A reader that scans the prefix after its last key therefore misses no row.
 //
 // Writers of one prefix neither conflict nor wait for each other. Keep other keys out of the prefix. The options may be TTL, ExpireAt and
-// ReturnVersion. The call fails with ErrInvalid until an upgrade from release 0.6 is finalized.
+// ReturnVersion.
 func (r *Range) PutStamped(ctx context.Context, prefix, value []byte, opts ...WriteOption) (key []byte, err error) {
 	_, err = r.run(ctx, "put-stamped", prefix, NewBatch().PutStamped(prefix, value, append(opts[:len(opts):len(opts)], ReturnKey(&key))...))
 	return key, err

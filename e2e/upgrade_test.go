@@ -59,7 +59,7 @@ func useTLS(t *testing.T, c *harness.Cluster) client.Option {
 }
 
 func upgradeUnderLoad(t *testing.T, old, today harness.Binaries, secure bool) {
-	const shards = 6
+	const shards, newFormats = 6, clusterversion.Oldest < clusterversion.Latest
 	c, seed := harness.New(t, old, 3), uint64(seeds.One(t))
 	options := []client.Option{client.WithTimeout(harness.Patience)}
 	if secure {
@@ -107,7 +107,7 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries, secure bool) {
 	}
 	check("before the upgrade")
 	upgrade(0, "with one node upgraded")
-	if out, _, code := c.Ctl("upgrade", "finalize"); code == 0 {
+	if out, _, code := c.Ctl("upgrade", "finalize"); newFormats && code == 0 {
 		t.Errorf("an upgrade is finalized with nodes of the last release: %s", out)
 	}
 	c.Replace(0, old)
@@ -136,9 +136,16 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries, secure bool) {
 
 	c.Stop(0)
 	c.Use(0, old)
-	c.Launch(0)
-	if code, err := c.Nodes[0].Proc.Wait(harness.Patience); err != nil || code != engine.ExitNewerFormat {
-		t.Errorf("the last release on a directory of this one: exit code %d, %v", code, err)
+	if newFormats {
+		c.Launch(0)
+		if code, err := c.Nodes[0].Proc.Wait(harness.Patience); err != nil || code != engine.ExitNewerFormat {
+			t.Errorf("the last release on a directory of this one: exit code %d, %v", code, err)
+		}
+	} else { // the way back stays open
+		c.Start(0)
+		c.WaitHealthy()
+		l.CompareLedger()
+		c.Stop(0)
 	}
 	c.Use(0, today)
 	c.Start(0)

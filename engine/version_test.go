@@ -4,6 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -28,8 +30,24 @@ func formats(t *testing.T, fs *FS) (marker, ident uint32) {
 	return m.Format, ident
 }
 
+// previousVersion lets stores run at the version before the latest, with a format of Pebble's files. A release without new formats
+// supports no such version.
+func previousVersion(t *testing.T, format pebble.FormatMajorVersion) clusterversion.Version {
+	now := layout.PebbleFormats
+	t.Cleanup(func() { layout.PebbleFormats = now })
+	layout.PebbleFormats = []pebble.FormatMajorVersion{format, FormatMajor}
+	return clusterversion.Latest - 1
+}
+
+func TestEachSupportedVersionHasAPebbleFormat(t *testing.T) {
+	if got, want := len(layout.PebbleFormats), int(clusterversion.Latest-clusterversion.Oldest)+1; got != want {
+		t.Errorf("PebbleFormats has %d rows, want %d", got, want)
+	}
+}
+
 func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
-	before, after := layout.FormatOf(clusterversion.Oldest), layout.NewestFormat
+	previous := previousVersion(t, FormatMajor)
+	before, after := layout.FormatOf(previous), layout.NewestFormat
 	fs := NewMemFS()
 	at := func(marker, ident uint32) {
 		t.Helper()
@@ -40,7 +58,7 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 	open := func() (*Engine, *clusterversion.Gate) {
 		t.Helper()
 		o := testOptions(t, fs)
-		o.Gate = clusterversion.NewGate(clusterversion.Oldest)
+		o.Gate = clusterversion.NewGate(previous)
 		return mustOpen(t, o), o.Gate
 	}
 	e, _ := open()
@@ -85,7 +103,7 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 func TestACrashWhileTheVersionRisesLeavesNoGateAboveTheMarker(t *testing.T) {
 	fs := NewMemFS()
 	o := testOptions(t, fs)
-	o.Gate = clusterversion.NewGate(clusterversion.Oldest)
+	o.Gate = clusterversion.NewGate(previousVersion(t, FormatMajor))
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
 	if err := e.WriteIdent(testIdent()); err != nil {
@@ -122,21 +140,19 @@ func TestACrashWhileTheVersionRisesLeavesNoGateAboveTheMarker(t *testing.T) {
 // TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster lets the oldest version have an older format of Pebble's files, as
 // the present one will be to a later release.
 func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
-	now := layout.PebbleFormats
-	defer func() { layout.PebbleFormats = now }()
-	layout.PebbleFormats[0] = FormatMajor - 1
-	for layout.PebbleFormats[0].MaxTableFormat() == FormatMajor.MaxTableFormat() {
-		layout.PebbleFormats[0]--
+	format := FormatMajor - 1
+	for format.MaxTableFormat() == FormatMajor.MaxTableFormat() {
+		format--
 	}
 	o := testOptions(t, NewMemFS())
-	o.Gate = clusterversion.NewGate(clusterversion.Oldest)
+	o.Gate = clusterversion.NewGate(previousVersion(t, format))
 	older := mustOpen(t, o)
 	defer mustClose(t, older)
 	if err := older.WriteIdent(testIdent()); err != nil {
 		t.Fatal(err)
 	}
-	if f := older.db.FormatMajorVersion(); f != layout.PebbleFormats[0] {
-		t.Fatalf("the database has format %d, the cluster's version %d", f, layout.PebbleFormats[0])
+	if f := older.db.FormatMajorVersion(); f != format {
+		t.Fatalf("the database has format %d, the cluster's version %d", f, format)
 	}
 	newer := newEngine(t)
 	for _, way := range [][2]*Engine{{older, newer}, {newer, older}} {

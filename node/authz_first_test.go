@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"testing"
 
@@ -143,29 +142,5 @@ func TestANodeThatRequiresTLSServesOnlyNodesUntilItHasAnAccessDocument(t *testin
 			t.Errorf("the check of the settings, with a document: %v", err)
 		}
 		wantDeniedEverywhere(t, p, &visitor{name: "prometheus", files: ca.Client("prometheus")})
-	})
-}
-
-func TestAnUpgradedProgramDoesNotShutOutTheClientsOfOlderNodes(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		ca := pkitest.New(t, base.ClusterID{})
-		embedded, older := newProc(t, "1"), newProc(t, "2")
-		embedded.tune = func(c *Config) { c.Embedding = &Embedding{IsProgram: func(net.Addr) bool { return true }} }
-		older.made = previousRelease
-		ps := []*proc{embedded.withTLS(ca, 1, "").start(), older.withTLS(ca, 2, "").start()}
-		asNode := &proc{t: t, conn: embedded.connect(dialAs(t, ca.Node(1))...)}
-		initAll(t, asNode, ps, 1) // a node is no principal, so it writes no document
-		settled(t, asNode, 1)
-
-		put := &pb.PutRequest{Key: []byte("k")}
-		_, err := embedded.kv().Put(testContext(t), put)
-		if v := embedded.n.auth.Version(); status.Code(err) != codes.PermissionDenied || v != 0 {
-			t.Fatalf("beside an older node, the program gets %v, and the access document has version %d", err, v)
-		}
-		older.upgrade()
-		eventually(t, "the program is the admin", func(ctx context.Context) error {
-			_, err := embedded.kv().Put(ctx, put)
-			return err
-		})
 	})
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"slices"
 	"time"
@@ -15,7 +14,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/call/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -140,23 +138,12 @@ func (n *Node) admitProgram(ctx context.Context, req any, _ *grpc.UnaryServerInf
 	m, who := n.member.Load(), caller.Of(ctx)
 	from, ok := peer.FromContext(ctx)
 	isProgram := ok && who.Principal != "" && n.cfg.Embedding.IsProgram(from.Addr)
-	if m != nil && isProgram && !m.hasOpenPeer(ctx) {
+	if m != nil && isProgram {
 		if err := m.access.AdmitFirst(ctx, who); err != nil {
 			return nil, err
 		}
 	}
 	return next(ctx, req)
-}
-
-// hasOpenPeer reports whether another node runs a release that serves every certificate without an access document. A document would
-// shut out that node's clients, and a downgrade would not remove it. So the first upgraded program is denied, and changes nothing.
-func (m *member) hasOpenPeer(ctx context.Context) bool {
-	others := slices.Collect(maps.Values(m.peers.Others()))
-	isOpen := ctxutil.Gather(others, func(addr string) bool {
-		st, err := m.peers.Conns.NodeStatus(ctx, addr)
-		return err == nil && membership.RangeOf(st.Versions).Greatest < clusterversion.V8
-	})
-	return slices.Contains(isOpen, true)
 }
 
 // announceReady calls Embedding.OnStartup until the node is ready.

@@ -67,10 +67,11 @@ func TestANodeAmongOlderPeersExitsBeforeItChangesItsDirectory(t *testing.T) {
 	}{
 		"the first release": {release: "first-release", says: []string{"n2 at 127.65.5.2:22400", "at cluster version 1,", stopAll}},
 		"0.5.0":             {release: "edf122c6", peer: &pb.Versions{Least: 1, Greatest: 6, Cluster: 6}, says: []string{stopAll}},
-		"0.6.0, not finalized": {
-			release: "edf122c6", peer: &pb.Versions{Least: 1, Greatest: 7, Cluster: 6}, says: []string{"`shardctl upgrade finalize`", stopAll},
+		"0.6.0":             {release: "6a436baa", peer: &pb.Versions{Least: 1, Greatest: 7, Cluster: 7}, says: []string{stopAll}},
+		"0.7.0, not finalized": {
+			release: "6a436baa", peer: &pb.Versions{Least: 7, Greatest: 8, Cluster: 7}, says: []string{"`shardctl upgrade finalize`", stopAll},
 		},
-		"0.6.0, finalized": {release: "edf122c6", peer: &pb.Versions{Least: 1, Greatest: 7, Cluster: 7}},
+		"0.7.0, finalized": {release: "6a436baa", peer: &pb.Versions{Least: 7, Greatest: 8, Cluster: 8}},
 		"another cluster":  {release: "edf122c6", peer: &pb.Versions{Least: 1, Greatest: 6, Cluster: 6}, otherCluster: true},
 	} {
 		runInVirtualTime(t, name, func(t *testing.T) {

@@ -7,13 +7,17 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/s3test"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
 )
 
 // These tests follow the closed target of a restore (G4) through an upgrade, Raft snapshots, merges and retention.
@@ -60,20 +64,28 @@ func (c archiveCluster) shardOf(key string) uint64 {
 	return uint64(testutil.Result(c.db.Key([]byte(key)).Shards(testContext(c.t)))(c.t)[0].ID)
 }
 
+// leaveOpen makes the only unfinished restore look like one that ran at cluster version 7: its target is open, and it has no record.
+func (c archiveCluster) leaveOpen() {
+	c.t.Helper()
+	const closedTag = 'T'
+	ctx, routes := testContext(c.t), c.procs[0].member().router
+	meta, record := cluster.MetaKV{Router: routes}, &pb.ReplayState{}
+	rows := testutil.Result(meta.Scan(ctx, []byte{base.SpaceSystem, closedTag}, []byte{base.SpaceSystem, closedTag + 1}, 1, false))(c.t)
+	c.check(proto.Unmarshal(rows[0].Value, record))
+	end := wire.Replay{Action: wire.EndRestore, Keys: wire.Span{Start: base.UserKey(record.StartKey), End: base.UserKey(record.EndKey)}}
+	for key := end.Keys.Start; string(key) < string(end.Keys.End); {
+		key = testutil.Result(routes.Do(ctx, wire.Op{Code: wire.OpReplay, Key: key, Value: end.Append(nil), Arg: record.Epoch}))(c.t).Payload
+	}
+	c.check(meta.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: rows[0].Key}}))
+}
+
 func TestAbandoningARestoreFromBeforeAnUpgradeDeletesNoWriteOfAClient(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		c, p := newArchiveStorage(t), newProc(t, "p")
-		p.made = previousRelease
-		p.tune = func(cfg *Config) { cfg.Settings.Backup, cfg.Settings.UpgradeSettle = c.access, time.Second }
-		procs := []*proc{p.start()}
-		initAll(t, p, procs, 2)
-		c = c.connect(t, procs)
-
+		c := newArchiveStorage(t).startCluster(t, "p", 1, 2, nil)
 		req := c.halfRestore()
 		c.failRestore(req)
+		c.leaveOpen()
 		testutil.Result(c.db.All().Put(testContext(t), []byte("r/000-mine"), []byte("kept")))(t)
-		p.upgrade()
-		reached(t, procs, clusterversion.Latest)
 
 		c.failRestore(req)
 		wantErrorWith(t, "a row that is not restored", c.getError("r/001-b"), closedText)

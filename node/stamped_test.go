@@ -2,10 +2,8 @@ package node
 
 import (
 	"errors"
-	"fmt"
 	"log/slog"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -15,7 +13,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -28,42 +25,6 @@ import (
 func stampedBatch(prefix string) *pb.BatchRequest {
 	put := &pb.PutStampedStep{Prefix: []byte(prefix)}
 	return &pb.BatchRequest{Steps: []*pb.BatchStep{{Step: &pb.BatchStep_PutStamped{PutStamped: put}}}}
-}
-
-func TestStampedPutsAndLongScansWaitForTheUpgrade(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		p := newProc(t, "p")
-		p.made = previousRelease
-		p.tune = func(cfg *Config) { cfg.Settings.UpgradeSettle = time.Second }
-		procs, ctx := []*proc{p.start()}, testContext(t)
-		initAll(t, p, procs, 2)
-		db := testutil.Result(openDB(ctx, t, addrs(procs)))(t)
-		defer db.Close()
-		alone := client.NewBatch().PutStamped([]byte("log/"), nil)
-		spread := client.NewBatch().Put([]byte("a"), nil).PutStamped([]byte("log/"), nil)
-		for _, b := range []*client.Batch{alone, spread} {
-			if _, err := db.All().Batch(ctx, b); !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "shardctl upgrade finalize") {
-				t.Errorf("a batch of %d steps: %v", b.Len(), err)
-			}
-		}
-		if _, err := p.kv().Batch(ctx, stampedBatch("log/")); status.Code(err) != codes.InvalidArgument {
-			t.Errorf("over gRPC: %v", err)
-		}
-		many := client.NewBatch()
-		for i := range 10_001 {
-			many.Put(fmt.Append(nil, "row/", i), nil)
-		}
-		testutil.Result(db.All().Batch(ctx, many))(t)
-		scanAndPut := func(tx *client.Txn) error {
-			_, err := keysIn(tx.Scan(db.Prefix([]byte("row/"))))
-			return errors.Join(err, tx.Put([]byte("sum"), nil))
-		}
-		wantErrorWith(t, "a long scan", db.Update(ctx, scanAndPut), "shardctl upgrade finalize")
-		p.upgrade()
-		reached(t, procs, clusterversion.Latest)
-		testutil.Result(db.All().Batch(ctx, spread))(t)
-		testutil.Must(t, db.Update(ctx, scanAndPut))
-	})
 }
 
 func TestAStampedPutNeedsOnlyTheRightToWriteItsPrefix(t *testing.T) {

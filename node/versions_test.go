@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -14,20 +15,53 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/node/internal/cluster/membership"
 )
 
-// previousRelease has a node support only the latest cluster version of the previous release.
-func previousRelease(n *Node) {
-	n.versions.Supported = clusterversion.Range{Least: clusterversion.Oldest, Greatest: clusterversion.Oldest}
+// A release need not bring a cluster version, so these tests upgrade from this release to a pretended next one.
+const thisVersion, nextVersion = clusterversion.Latest, clusterversion.Latest + 1
+
+// nextStore stands in for the engine of the next release, which can record nextVersion.
+type nextStore struct {
+	gate     *clusterversion.Gate // outlasts a restart, as the ident does
+	accepted atomic.Bool
 }
 
-// olderProcs makes a cluster of nodes that all run the previous release.
+func (s *nextStore) AcceptedVersion() clusterversion.Version {
+	if s.accepted.Load() {
+		return nextVersion
+	}
+	return thisVersion
+}
+
+func (s *nextStore) AcceptVersion(v clusterversion.Version) error {
+	s.accepted.CompareAndSwap(false, v == nextVersion)
+	return nil
+}
+
+func (s *nextStore) RaiseVersion(v clusterversion.Version) error {
+	defer s.gate.Raise(v)
+	return s.AcceptVersion(v)
+}
+
+// withNextRelease has a node run the next release from its next start on.
+func (p *proc) withNextRelease() *proc {
+	store := &nextStore{gate: clusterversion.NewGate(thisVersion)}
+	p.made = func(n *Node) {
+		n.gate = store.gate
+		*n.versions = membership.LocalVersions{
+			Supported: clusterversion.Range{Least: thisVersion, Greatest: nextVersion}, Gate: store.gate, Engine: store,
+		}
+	}
+	return p
+}
+
+// olderProcs makes a cluster of nodes that all run this release, and have yet to be upgraded.
 func olderProcs(t *testing.T, n int, settle time.Duration) []*proc {
 	t.Helper()
 	var ps []*proc
 	for i := range n {
 		p := newProc(t, fmt.Sprintf("p%d", i))
-		p.made = previousRelease
 		p.tune = func(cfg *Config) { cfg.Settings.UpgradeSettle = settle }
 		ps = append(ps, p.start())
 	}
@@ -36,14 +70,13 @@ func olderProcs(t *testing.T, n int, settle time.Duration) []*proc {
 	return ps
 }
 
-// upgrade starts a node again with the binary of today.
+// upgrade starts a node again with the next release.
 func (p *proc) upgrade() {
 	p.t.Helper()
 	if err := p.term(); err != nil {
 		p.t.Fatal(err)
 	}
-	p.made = nil
-	p.start()
+	p.withNextRelease().start()
 }
 
 func (p *proc) versions(t *testing.T) *pb.Versions {
@@ -77,29 +110,26 @@ func TestANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 }
 
 func testANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
-	ps := startProcs(t, 2)
+	ps := []*proc{newProc(t, "a").withNextRelease().start(), newProc(t, "b").withNextRelease().start()}
 	initAll(t, ps[0], ps, 1)
-	reached(t, ps, clusterversion.Latest)
-	joined := newProc(t, "joined")
+	reached(t, ps, nextVersion)
+	joined := newProc(t, "joined").withNextRelease()
 	joined.join = addrs(ps)
 	joined.start().ready()
-	reached(t, []*proc{joined}, clusterversion.Latest)
+	reached(t, []*proc{joined}, nextVersion)
 	_, err := pb.NewInternalServiceClient(ps[1].conn).Join(testContext(t), &pb.JoinRequest{
-		Address: "old:1", Nonce: make([]byte, 16), Versions: &pb.Versions{Least: 1, Greatest: 7},
+		Address: "old:1", Nonce: make([]byte, 16), Versions: &pb.Versions{Least: 1, Greatest: uint32(thisVersion)},
 	})
-	want := fmt.Sprintf("the node at old:1 supports cluster version 1 to 7, but the cluster is at %s: upgrade that node to a newer release",
-		clusterversion.Latest)
+	want := fmt.Sprintf("the node at old:1 supports cluster version 1 to %s, but the cluster is at %s: upgrade that node to a newer release",
+		thisVersion, nextVersion)
 	if status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), want) {
 		t.Errorf("a node of the previous release joins: %v", err)
 	}
 
-	mixed := startProcs(t, 1)
-	old := newProc(t, "old")
-	old.made = previousRelease
-	mixed = append(mixed, old.start())
+	mixed := []*proc{newProc(t, "new").withNextRelease().start(), newProc(t, "old").start()}
 	initAll(t, mixed[0], mixed, 1)
 	for _, p := range mixed {
-		if v := p.versions(t); v.Cluster != 7 || v.Accepted != 7 {
+		if v := p.versions(t); v.Cluster != uint32(thisVersion) || v.Accepted != uint32(thisVersion) {
 			t.Errorf("%s, in a cluster with an older node, is at %v", p.name, v)
 		}
 	}
@@ -120,7 +150,7 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	ps[0].upgrade()
 	eventually(t, "the older nodes are named", func(ctx context.Context) error {
 		_, err := finalize(ps[0])
-		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "supports only cluster version 7") {
+		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "supports only cluster version "+clusterversion.Own.String()) {
 			return fmt.Errorf("finalize: %v", err)
 		}
 		return nil
@@ -137,24 +167,23 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 		}
 		return nil
 	})
-	last.made = nil
-	last.start()
+	last.withNextRelease().start()
 	eventually(t, "nothing is in the way", func(ctx context.Context) error {
 		st, err := last.admin().ClusterVersion(ctx, &pb.ClusterVersionRequest{})
-		if err != nil || st.Next != uint32(clusterversion.Latest) || st.Cluster != 7 || len(st.Waiting) > 0 || st.RaiseInMs == 0 {
+		if err != nil || st.Next != uint32(nextVersion) || st.Cluster != uint32(thisVersion) || len(st.Waiting) > 0 || st.RaiseInMs == 0 {
 			return fmt.Errorf("%v, %v", st, err)
 		}
 		return nil
 	})
 	for _, p := range ps {
-		if v := p.versions(t); v.Accepted != 7 {
+		if v := p.versions(t); v.Accepted != uint32(thisVersion) {
 			t.Fatalf("%s: %v before the upgrade was finalized: it can no longer go back", p.name, v)
 		}
 	}
 	if _, err := finalize(ps[1]); err != nil {
 		t.Fatal(err)
 	}
-	reached(t, ps, clusterversion.Latest)
+	reached(t, ps, nextVersion)
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 5, 2)
 	l.check(t, last)
@@ -163,11 +192,11 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	if err := last.term(); err != nil {
 		t.Fatal(err)
 	}
-	last.made = previousRelease
+	last.made = nil
 	last.start()
 	<-last.Done()
 	if engine.ExitCode(last.Wait()) != engine.ExitNewerFormat ||
-		!strings.Contains(last.Wait().Error(), lastID.String()+" supports cluster version 7, but the cluster is at "+clusterversion.Latest.String()) {
+		!strings.Contains(last.Wait().Error(), fmt.Sprintf("%s supports cluster version %s, but the cluster is at %s", lastID, clusterversion.Own, nextVersion)) {
 		t.Errorf("it ended with %v", last.Wait())
 	}
 }
@@ -200,11 +229,11 @@ func testTheClusterRisesByItselfUnlessItIsPaused(t *testing.T) {
 		return err
 	})
 	st, err := p.admin().ClusterVersion(testContext(t), &pb.ClusterVersionRequest{})
-	if err != nil || st.Cluster != 7 || st.Accepted != 7 || st.Next != uint32(clusterversion.Latest) || !st.Paused {
+	if err != nil || st.Cluster != uint32(thisVersion) || st.Accepted != uint32(thisVersion) || st.Next != uint32(nextVersion) || !st.Paused {
 		t.Fatalf("%v, %v", st, err)
 	}
 	set(&no)
-	reached(t, ps, clusterversion.Latest)
+	reached(t, ps, nextVersion)
 }
 
 func TestANodeThatWasJustStoppedForARollbackBlocksTheUpgrade(t *testing.T) {
@@ -244,7 +273,7 @@ func TestANodeThatWasJustStoppedForARollbackBlocksTheUpgrade(t *testing.T) {
 				if len(st.GetWaiting()) == 0 {
 					return fmt.Errorf("%v, %v", st, err)
 				}
-				if st.Accepted != 7 {
+				if st.Accepted != uint32(thisVersion) {
 					t.Errorf("the other nodes can no longer be rolled back: %v", st)
 				}
 				return nil

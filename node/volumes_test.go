@@ -9,7 +9,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/verdict"
@@ -181,12 +180,12 @@ func TestARetiredNodeReturnsAfterAnUpgradeWithoutIt(t *testing.T) {
 		ps[1].upgrade()
 		ps[2].mount(ps[2].Disk()) // to give it its name
 		awaitMembers(t, ps...)
-		ps[2].made = nil
+		ps[2].withNextRelease()
 		volume := ps[2].mount(engine.NewMemFS())
 		awaitMembers(t, ps...)
-		reached(t, ps, clusterversion.Latest)
-		ps[2].mount(volume)
+		reached(t, ps, nextVersion)
+		ps[2].withNextRelease().mount(volume) // which is still at thisVersion
 		awaitMembers(t, ps...)
-		reached(t, ps, clusterversion.Latest)
+		reached(t, ps, nextVersion)
 	})
 }

@@ -160,7 +160,7 @@ func (m *member) wireRouting() {
 	metaKV.Router = m.router
 	m.local.SetCoordinator(m.batches)
 
-	m.served = serve.Member{Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Batches: m.batches, Gate: m.gate}
+	m.served = serve.Member{Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Batches: m.batches}
 	m.events = &eventlog.Log{KV: metaKV, Dir: m.dir, Gate: m.gate, Clock: m.clock, Logger: m.log}
 }
 
@@ -169,7 +169,7 @@ func (m *member) storeConfig() shard.Config {
 	n, s := m.n, &m.n.cfg.Settings
 	history := cmp.Or(s.WatchHistoryBytes, n.memory.store.StoreApply/2)
 	return shard.Config{
-		Store: m.self, Incarnation: m.incarnation, Gate: n.gate, Engine: n.eng, Sender: calls, Snapshots: snapshotSender(calls),
+		Store: m.self, Incarnation: m.incarnation, Engine: n.eng, Sender: calls, Snapshots: snapshotSender(calls),
 		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: calls,
 		Governor: n.governor, Clock: n.cfg.Clock, Agreed: m.clock, Logger: m.log, Registerer: n.reg,
 

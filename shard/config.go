@@ -12,7 +12,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/leadrank"
@@ -77,11 +76,6 @@ type Config struct {
 	Incarnation uint64
 	Engine      *engine.Engine
 	Sender      Sender
-
-	// Gate knows the cluster's version. A replica that meets an entry that it does not know has to stop, so entries
-	// that older members would not understand are proposed only once Gate allows them. Nil allows everything that this
-	// binary knows.
-	Gate *clusterversion.Gate
 
 	// Liveness is this store's end of store liveness. Without it there are no leases, and nothing quiesces.
 	Liveness *liveness.Monitor

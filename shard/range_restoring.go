@@ -2,7 +2,6 @@ package shard
 
 import (
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -88,11 +87,8 @@ func (r *replica) setFollowed(keys engine.ClosedSpan) {
 	}
 }
 
-// isStandby reports whether the store has a replica of keys for which the cluster is a standby. It is false before cluster version 8,
-// because an older node does not maintain wire.StepKey.
-func (s *Store) isStandby() bool {
-	return s.locks.standbys.Load() > 0 && s.cfg.Gate.Allows(clusterversion.V8)
-}
+// isStandby reports whether the store has a replica of keys for which the cluster is a standby.
+func (s *Store) isStandby() bool { return s.locks.standbys.Load() > 0 }
 
 // standbyFlag returns wire.FlagStandby if the result of a read needs it, and otherwise 0.
 func (r *replica) standbyFlag(op *wire.Op) uint8 {

@@ -12,7 +12,6 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 	"github.com/shardd/shardd/shard/internal/space"
@@ -125,9 +124,6 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	if _, intent := req.Waiter.(*Intent); !intent && (op.HasFixedVersion() || op.Code == wire.OpRaise) {
 		return answerText(wire.Invalid, fmt.Sprintf("%s: only the shard's leader may choose a version", op.Code)), false
 	}
-	if why := s.needsUpgrade(&op); why != "" {
-		return answerText(wire.Invalid, why), false
-	}
 	if !r.serves(&op, req.Version) {
 		return r.mismatchOf(&op), false
 	}
@@ -144,20 +140,6 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 		}
 	}
 	return r.queueWrite(&op, req, now)
-}
-
-// needsUpgrade returns why replicas of the previous release would not apply a valid write as this one does, or "".
-func (s *Store) needsUpgrade(op *wire.Op) string {
-	const checkedRowsOfV7 = 10_000
-	switch {
-	case s.cfg.Gate.Allows(clusterversion.V8):
-	case wire.Placeholders(op.Steps()) != nil:
-		return wire.StampsNeedUpgrade
-	case wire.CheckedRows(op.Steps()) > checkedRowsOfV7:
-		return fmt.Sprintf("a transaction that writes may scan only %d rows before cluster version 8: upgrade all nodes, "+
-			"and then run `shardctl upgrade finalize`", checkedRowsOfV7)
-	}
-	return ""
 }
 
 // enqueue puts a write that was checked into the inbox, or returns the answer that refuses it.

@@ -11,7 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -91,7 +90,7 @@ func (j *job) resumeClosed(ctx context.Context) (err error) {
 
 func (j *job) isComplete() bool { return j.closed.GetStage() == stageComplete }
 
-// keysToClose returns the keys that this call closes, after checkTarget. It adds a note if the cluster cannot close keys yet.
+// keysToClose returns the keys that this call closes, after checkTarget.
 //
 // An earlier call may have left rows in keys that are open, because it ran at version 7 or failed after it had opened the target.
 // Clients may have written among those rows. These keys stay open, so that abandoning the restore does not delete such writes.
@@ -100,12 +99,7 @@ func (j *job) keysToClose() wire.Spans {
 	if j.closed == nil && !j.req.Resume { // with Resume, the caller vouches that no client has written
 		spans = j.todo(j.target)
 	}
-	spans = closable(spans)
-	if len(spans) > 0 && j.closed == nil && !j.cfg.Gate.Allows(clusterversion.V8) {
-		j.addNote("clients can use the target during a restore until the cluster's upgrade is finalized: see `shardctl upgrade status`")
-		return nil
-	}
-	return spans
+	return closable(spans)
 }
 
 // whileClosed closes some keys of the target, runs fill, and opens them if that succeeds.

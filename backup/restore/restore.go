@@ -17,7 +17,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
@@ -443,7 +442,7 @@ func (j *job) findDone(ctx context.Context, span wire.Span) error {
 
 // findRow returns the first key in a span that has a version, or nil. Version 0 stands for any.
 func (j *job) findRow(ctx context.Context, span wire.Span, version uint64) ([]byte, error) {
-	options := router.ScanOptions{KeysOnly: true, Restoring: j.cfg.Gate.Allows(clusterversion.V8)}
+	options := router.ScanOptions{KeysOnly: true, Restoring: true}
 	for row, err := range j.cfg.Router.Scan(ctx, span.Start, span.End, options) {
 		if err != nil || version == 0 || row.Version == version {
 			return row.Key, err

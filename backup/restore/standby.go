@@ -19,7 +19,6 @@ import (
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
@@ -230,9 +229,7 @@ func (j *job) ingestBase(ctx context.Context) error {
 			return nil, err
 		}
 		next := j.newState()
-		if j.cfg.Gate.Allows(clusterversion.V8) {
-			next.Stage = stageFilling
-		}
+		next.Stage = stageFilling
 		if isStandby(old) {
 			if old.Phase != seeding || old.Token != next.Token || old.Promote {
 				return nil, errNotOwner

@@ -16,7 +16,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
@@ -199,7 +198,7 @@ func (s *Service) recordLostRestore(ctx context.Context) error {
 	if err != nil {
 		return status.Error(codes.Unavailable, err.Error())
 	}
-	if recovered == 0 || !s.cfg.Gate.Allows(clusterversion.V8) {
+	if recovered == 0 {
 		return errNoRestore
 	}
 	r := &replayer{Service: s, key: restoreName{}.closedKey(), retry: retryBriefly}

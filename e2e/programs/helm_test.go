@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
@@ -312,7 +313,7 @@ func TestAPodWithAReplacedVolumeJoinsUnderTLS(t *testing.T) {
 }
 
 func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
-	const old, today = "shardd:0.6.0", todaysImage
+	const old, today = "shardd:0.7.0", todaysImage
 	h := startHelm(t, func() map[string]harness.Binaries {
 		return map[string]harness.Binaries{old: harness.Release(t, harness.Releases(t)[0])}
 	})
@@ -320,10 +321,10 @@ func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
 	status := func() versions { return decode[versions](t, h.ctl("upgrade", "status", "-o", "json")) }
 
 	// Without the hold, this variable has an upgrade finalized at once.
-	h.set(`{image: {tag: 0.6.0}, settings: {tls-mode: "off"}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
+	h.set(`{image: {tag: 0.7.0}, settings: {tls-mode: "off"}, extraEnv: [{name: SHARDD_UPGRADE_SETTLE, value: "0"}]}`)
 	h.await(old, old, old)
 	h.writeRows()
-	before := status().Version
+	before, latest := status().Version, int(clusterversion.Latest) // equal if this release has no new formats
 
 	h.set(`{image: {tag: 0.0.0-dev}, upgrade: {canary: true, hold: true}}`)
 	h.await(old, old, today)
@@ -333,7 +334,7 @@ func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
 	h.set(`upgrade: {canary: false}`)
 	h.await(today, today, today)
 	until(t, "all nodes support the next version", func() error {
-		if v := status(); v.Next <= before {
+		if v := status(); before < latest && v.Next != latest {
 			return fmt.Errorf("the versions are %+v", v)
 		}
 		return nil
@@ -349,7 +350,7 @@ func TestHelmUpgradesOnePodFirstAndRollsBack(t *testing.T) {
 	h.set(`image: {tag: 0.0.0-dev}`)
 	h.await(today, today, today)
 	until(t, "an upgrade without the hold is finalized", func() error {
-		if v := status(); v.Version <= before {
+		if v := status(); v.Version != latest {
 			return fmt.Errorf("the versions are %+v", v)
 		}
 		return nil

@@ -36,9 +36,9 @@ type Transactions struct {
 	Pace Pacer
 	// ClockError bounds how far the wall clock of any node is from that of the clients.
 	ClockError time.Duration
-	// Versioned adds Begin and BeginAt, and checks versions and the runs that Update and View discard. It needs cluster version 7.
+	// Versioned adds Begin and BeginAt, and checks versions and the runs that Update and View discard.
 	Versioned bool
-	// Stamped adds a log with stamped keys. It needs cluster version 8.
+	// Stamped adds a log with stamped keys.
 	Stamped bool
 	// NoWatches leaves out the watches, and NoFollowerReads the reads at followers. Both change how a leader treats intents.
 	NoWatches, NoFollowerReads bool

@@ -51,7 +51,7 @@ const (
 
 	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous
 	// release. Data of all versions stays readable: a store that is below Oldest is raised to it when it opens.
-	Oldest = V7
+	Oldest = V8
 	Latest = V8
 )
 

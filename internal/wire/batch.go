@@ -42,16 +42,6 @@ const (
 	MaxCheckedRanges = 2048
 )
 
-// CheckedRows returns the rows that the CheckRange steps among valid steps ask for.
-func CheckedRows(steps []byte) (rows uint64) {
-	for _, s := range Steps(steps) {
-		if s.Code == OpCheckRange {
-			rows += uint64(s.Rows())
-		}
-	}
-	return rows
-}
-
 // Rows returns the number of rows that a valid CheckRange asks for.
 func (s *Sub) Rows() uint32 { return binary.BigEndian.Uint32(s.Value) }
 

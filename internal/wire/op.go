@@ -100,8 +100,7 @@ type Op struct {
 	Owner uint32
 	// Low says that the write or scan has low priority. Append does not encode it; see FlagLowPriority and AppendScanTag.
 	Low bool
-	// Restoring lets a scan read the keys of an unfinished restore. It needs cluster version 8. Append does not encode it; see
-	// AppendScanTag.
+	// Restoring lets a scan read the keys of an unfinished restore. Append does not encode it; see AppendScanTag.
 	Restoring bool
 	// Opens asks the leader for the Opening of a scan of the present. Append does not encode it; see AppendScanTag.
 	Opens bool

@@ -25,7 +25,7 @@ type Replay struct {
 // ReplayAction changes which keys of a shard clients may use.
 type ReplayAction uint8
 
-// The actions. BeginRestore and EndRestore need cluster version 8.
+// The actions.
 const (
 	NoAction ReplayAction = 0
 	// SetClosed makes the keys the only ones that clients cannot write. An empty span opens all keys.
@@ -46,7 +46,7 @@ const StepKey = string(base.SpaceSystem) + "s"
 func (o *Op) ReadsStep() bool { return o.Code == OpGet && string(o.Key) == StepKey }
 
 // FlagStandby on the result of a read says that the cluster is a standby for some of its keys. On the result of the mode Timestamp, it
-// says that the node has a replica of such keys. The flag needs cluster version 8, and shares its bit with FlagDenied.
+// says that the node has a replica of such keys. The flag shares its bit with FlagDenied.
 const FlagStandby uint8 = 1 << 2
 
 // Append encodes the replay at the end of b.

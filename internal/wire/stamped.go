@@ -35,9 +35,6 @@ const (
 	MaxStamped = 999_999_999_999_999_998
 )
 
-// StampsNeedUpgrade is the reason why a cluster below version 8 refuses a stamped put.
-const StampsNeedUpgrade = "stamped keys need cluster version 8: upgrade all nodes, and then run `shardctl upgrade finalize`"
-
 // Suffixes numbers the stamped puts of one batch.
 type Suffixes struct{ last uint64 }
 

@@ -84,7 +84,7 @@ func (f *Fixture) start() {
 	f.Must(err)
 	f.T.Cleanup(func() { f.Must(eng.Close()) })
 	cluster := alone{onlyReplica(2, base.UserStart(), base.UserEnd()), onlyReplica(base.MetaShard, base.SystemStart(), base.SystemEnd())}
-	store, err := shard.New(shard.Config{Store: 1, Incarnation: 1, Engine: eng, Gate: gate, Sender: cluster, Upkeep: rows.Upkeep, Clock: now})
+	store, err := shard.New(shard.Config{Store: 1, Incarnation: 1, Engine: eng, Sender: cluster, Upkeep: rows.Upkeep, Clock: now})
 	f.Must(err)
 	sender, scans := serve.NewSender(1, store, nil, now), scanqueue.New(scanqueue.Config{Workers: 4})
 	sender.Scans = scans

@@ -28,21 +28,20 @@ func VersionOf(format uint32) clusterversion.Version {
 // NewestFormat is the highest format that this binary opens.
 const NewestFormat = FormatVersion + uint32(clusterversion.Latest-clusterversion.V1)
 
-// PebbleFormats lists the format of Pebble's files for each cluster version from clusterversion.Oldest on. Until the
+// PebbleFormats lists the format of Pebble's files for each cluster version from clusterversion.Oldest to Latest. Until the
 // cluster reaches the version of a newer Pebble, stores and Raft snapshots keep the format that all nodes can read.
-var PebbleFormats = [...]pebble.FormatMajorVersion{
-	pebble.FormatValueSeparation, // V7
+var PebbleFormats = []pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V8
 }
 
-// PebbleFormat is the format of a store whose cluster is at v.
+// PebbleFormat is the format of a store whose cluster is at v. It counts from the last row, so that tests can add an earlier version.
 func PebbleFormat(v clusterversion.Version) pebble.FormatMajorVersion {
-	return PebbleFormats[v-clusterversion.Oldest]
+	return PebbleFormats[len(PebbleFormats)-1-int(clusterversion.Latest-v)]
 }
 
 // CheckTableFormat rejects a table in a Raft snapshot if no supported cluster version writes its format.
 func CheckTableFormat(f sstable.TableFormat) error {
-	switch least, greatest := PebbleFormat(clusterversion.Oldest).MaxTableFormat(), FormatMajor.MaxTableFormat(); {
+	switch least, greatest := PebbleFormats[0].MaxTableFormat(), FormatMajor.MaxTableFormat(); {
 	case f > greatest:
 		return fmt.Errorf("table of format %s, this binary reads %s to %s: %w", f, least, greatest, base.ErrNewer)
 	case f < least:

@@ -127,7 +127,7 @@ func (e *Enroller) writeIdent(id engine.Ident, access []byte, contents []placeme
 	if err := e.cfg.CrashPoint("meta replica written"); err != nil {
 		return err
 	}
-	if err := e.cfg.Engine.RaiseVersion(v); err != nil {
+	if err := e.cfg.Versions.Engine.RaiseVersion(v); err != nil {
 		return err
 	}
 	if err := e.cfg.Engine.WriteIdentAndAccess(id, access); err != nil {

@@ -26,7 +26,14 @@ import (
 type LocalVersions struct {
 	Supported clusterversion.Range // by this binary
 	Gate      *clusterversion.Gate // holds the cluster's version, which limits the formats that may be written
-	Engine    *engine.Engine       // holds the version that the data directory has accepted
+	Engine    VersionStore         // holds the version that the data directory has accepted
+}
+
+// VersionStore is the part of [engine.Engine] that records cluster versions.
+type VersionStore interface {
+	AcceptedVersion() clusterversion.Version
+	AcceptVersion(clusterversion.Version) error
+	RaiseVersion(clusterversion.Version) error
 }
 
 // Message returns the versions as other nodes receive them.

@@ -46,7 +46,7 @@ func (c *advancedClock) Boot() time.Duration { return c.Clock.Boot() + c.by }
 func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 	wall := &advancedClock{Clock: clock.System()}
 	reports := onlyNode{stores.NewReports(wall)}
-	supported := clusterversion.Own
+	supported := clusterversion.Range{Least: clusterversion.Oldest, Greatest: clusterversion.Oldest + 1}
 	u := NewUpgrader(UpgraderConfig{
 		Local: &LocalVersions{Supported: supported}, Settle: -time.Hour, Dir: placement.NewDirectory(oldestMeta{}),
 		Marks: new(jobs.Marks), Reports: reports, Clock: wall,

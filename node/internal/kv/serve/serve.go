@@ -35,7 +35,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/rpcserver"
@@ -94,7 +93,6 @@ type Member struct {
 	Store   *shard.Store
 	Router  *router.Router
 	Batches Coordinator
-	Gate    *clusterversion.Gate
 }
 
 // Coordinator runs batches over several shards.

@@ -14,7 +14,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -148,7 +147,7 @@ func (k *kvService) tokenAfterPage(ctx context.Context, m *Member, s *readState,
 	case !more && s.reader != 0 && s.keeper == keptByPages:
 		s.keep(ctx, m, wire.Renewal{BestEffort: true})
 		return nil
-	case !more, s.Version == 0, !m.Gate.Allows(clusterversion.V8): // an older node would ignore the token
+	case !more, s.Version == 0:
 		return nil
 	case s.reader == 0:
 		s.name(ctx, m)
@@ -193,9 +192,6 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	switch {
 	case err != nil:
 		return nil, err
-	case !m.Gate.Allows(clusterversion.V8):
-		return nil, notDone(codes.Unimplemented, "Begin needs cluster version %s: upgrade all nodes, and run `shardctl upgrade finalize`",
-			clusterversion.V8)
 	case len(req.StateToken) > 0:
 		return renew(ctx, m, req)
 	case req.Release:
