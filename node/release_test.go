@@ -152,7 +152,7 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 	}{
 		{"first-release", clusterversion.V1}, {"ef08990", clusterversion.V2}, {"283505f", clusterversion.V3},
 		{"052e249f", clusterversion.V4}, {"6c442d71", clusterversion.V5}, {"cb76d125", clusterversion.V5},
-		{"edf122c6", clusterversion.V6}, {"6a436baa", clusterversion.V7},
+		{"edf122c6", clusterversion.V6}, {"6a436baa", clusterversion.V7}, {"fb81bf14", clusterversion.V8},
 	} {
 		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
