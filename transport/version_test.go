@@ -96,14 +96,15 @@ func TestAStoreBelowTheOldestVersionIsRefusedThoughItsBinarySupportsThat(t *test
 }
 
 func TestAPeerTellsOfTheClustersVersion(t *testing.T) {
-	b := newBook()
+	const now, next = clusterversion.Latest, clusterversion.Latest + 1
+	b, both := newBook(), clusterversion.Range{Least: now, Greatest: next}
 	heard := make(chan clusterversion.Version, 10)
 	one := start(t, b, 1, "", func(c *Config) {
-		c.Gate, c.Heard = clusterversion.NewGate(v7), func(v clusterversion.Version) { heard <- v }
+		c.Speaks, c.Gate, c.Heard = both, clusterversion.NewGate(now), func(v clusterversion.Version) { heard <- v }
 	})
-	two := start(t, b, 2, "", func(c *Config) { c.Gate = clusterversion.NewGate(v8) })
+	two := start(t, b, 2, "", func(c *Config) { c.Speaks, c.Gate = both, clusterversion.NewGate(next) })
 	sendUntil(t, one, two, voteMsg(1))
-	if v := <-heard; v != v8 {
+	if v := <-heard; v != next {
 		t.Errorf("heard of %s", v)
 	}
 }
