@@ -195,6 +195,24 @@ func (res *Reservation) Paused() time.Duration { return time.Duration(res.paused
 // OnStandby reports whether the store has keys for which the cluster is a standby.
 func (res *Reservation) OnStandby() bool { return res.store.isStandby() }
 
+// Seeding reports whether a reserved shard has keys of spans that a standby has yet to bring to its first restore point. Pause must
+// have succeeded.
+func (res *Reservation) Seeding(spans wire.Spans) bool {
+	for i := range res.shares {
+		for r := range res.shares[i].leaders {
+			followed, d := r.followed.Load(), r.desc.Load()
+			if followed == nil {
+				continue
+			}
+			// After a split, a shard may still name keys that it no longer owns.
+			if keys, ok := followed.Within(d.Start, d.End); ok && r.restoring.Load().meets(keys) && spans.Meets(wire.Spans{keys}) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // Confirm returns nil if no reserved shard had a newer leader when the call began (C3). Resume must have succeeded.
 func (res *Reservation) Confirm(ctx context.Context) error {
 	s := res.store

@@ -38,8 +38,8 @@ const (
 )
 
 // Cut returns the shards of ranges as they were at one instant during the call. No ranges mean all keys. Each shard has its
-// timestamp, and the nodes of its replicas, the leader first. Cut pauses writes as OpenView does, but makes one attempt and copies
-// nothing, so the plan's id serves only for Overlay.
+// timestamp, and the nodes of its replicas, the leader first. Cut pauses writes as OpenView does, but copies nothing, so the
+// plan's id serves only for Overlay. It makes one attempt, unless it has to wait for the end of a standby's step.
 func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan, error) {
 	o, err := s.newOrder(&pb.OpenViewRequest{Ranges: ranges}, callerOf(ctx))
 	if err != nil {
@@ -48,8 +48,18 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 	ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
 	defer cancel()
 	o.cutOnly = true
-	t := o.newTry(s.allNodes())
-	if _, err := t.run(ctx, t.cutPhases()); err != nil {
+	retry := longjob.Retry{
+		Pauses: ctxutil.Backoff{First: firstPause, Most: lastPause},
+		Final:  func(err error) bool { return status.Code(err) != codeInStep },
+		GiveUp: func(f *longjob.Failure) bool { return f.For > defaultTimeout*3/4 }, // the caller is to hear the reason
+	}
+	var t *try
+	err = retry.Do(ctx, func() (err error) {
+		t = o.newTry(s.allNodes())
+		_, err = t.run(ctx, t.cutPhases())
+		return err
+	})
+	if err != nil {
 		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", longjob.Text(err))
 	}
 	s.dropCopies(t.asked, t.id, "")

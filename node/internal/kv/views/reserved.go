@@ -2,7 +2,6 @@ package views
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"math/rand/v2"
 	"slices"
@@ -124,14 +123,12 @@ func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.
 	}
 	s.keepParts(h, shards)
 	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number}
+	if err := s.checkStandby(ctx, h, req); err != nil {
+		h.end()
+		return nil, err
+	}
 	if !req.Copy {
 		return resp, nil
-	}
-	if h.shards.OnStandby() { // a step that has written to these shards cannot end while one that it has yet to write is paused
-		if step, err := s.cfg.Router.ReadStep(ctx, 0, 0); err != nil || step.Keys.Meets(spans) {
-			h.end()
-			return nil, status.Error(codes.Unavailable, cmp.Or(err, router.ErrInStep).Error())
-		}
 	}
 	// The followers' copies may be enough for a majority, so a failure here does not end the attempt.
 	data, err := h.shards.OpenView(spans)
@@ -143,6 +140,28 @@ func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.
 	}
 	resp.Copied = err == nil
 	return resp, nil
+}
+
+// codeInStep refuses a write pause that has met a step of a standby.
+const codeInStep = codes.Aborted
+
+// checkStandby fails if paused shards of a standby may be no state of its source (C8). A step that has written to one of them cannot
+// end while another that it has yet to write is paused, so the last node to pause sees the step.
+func (s *Service) checkStandby(ctx context.Context, h *hold, req *pb.HoldShardsRequest) error {
+	if !h.shards.OnStandby() {
+		return nil
+	}
+	spans := spansOf(req.Ranges)
+	if !req.Copy && h.shards.Seeding(spans) { // a view refuses the reads of those keys instead (G4)
+		return status.Error(codes.Unavailable, "this standby has not reached its first restore point")
+	}
+	switch step, err := s.cfg.Router.ReadStep(ctx, 0, 0); {
+	case err != nil:
+		return status.Error(codes.Unavailable, err.Error())
+	case step.Keys.Meets(spans):
+		return status.Error(codeInStep, router.ErrInStep.Error())
+	}
+	return nil
 }
 
 // keepParts keeps the unresolved batches of shards for Overlay.
