@@ -47,7 +47,7 @@ func (tx *Txn) PutStamped(prefix, value []byte, opts ...WriteOption) error {
 		return tx.fail(opError(op, prefix, o.err))
 	}
 	if tx.checkWritable(op, prefix) == nil {
-		tx.writes.addStamped(s)
+		tx.writes.addOrdered(s)
 		tx.committed = tx.committed.join(o.versions)
 	}
 	return tx.checkSize(op, prefix)

@@ -75,7 +75,8 @@ func TestEveryStampedPutReturnsItsKey(t *testing.T) {
 			}
 			return err
 		}))
-		if versionOf(t, db, other) != versionOf(t, db, keys[3]) || dropped != nil || listRows(db.Prefix([]byte("gone/")).Scan(ctx)) != nil {
+		if versionOf(t, db, other) != versionOf(t, db, keys[3]) || !bytes.HasPrefix(dropped, []byte("gone/")) ||
+			listRows(db.Prefix([]byte("gone/")).Scan(ctx)) != nil {
 			t.Errorf("the other keys of the transaction are %q and %q", other, dropped)
 		}
 
@@ -111,6 +112,59 @@ func TestARepeatedRequestGetsTheSameStampedKeys(t *testing.T) {
 		empty := &pb.BatchStep{Step: &pb.BatchStep_PutStamped{}}
 		if _, err := kv.Batch(t.Context(), &pb.BatchRequest{Steps: []*pb.BatchStep{empty}}); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("a put without a prefix: %v", err)
+		}
+	})
+}
+
+func TestADeletionAfterAStampedPutHasOneResultInEveryInterface(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startSkewed(t, 0)
+		ctx, kv, end := t.Context(), unaryClient(t, c), base.PrefixEnd(logPrefix())
+		// Each way puts a stamped row, deletes [lo, hi), writes one more key, and puts another stamped row. It returns the stamped keys.
+		ways := map[string]func(lo, hi, key []byte) [][]byte{
+			"Batch": func(lo, hi, key []byte) [][]byte {
+				keys := make([][]byte, 2)
+				succeeds(db.All().Batch(ctx, client.NewBatch().PutStamped(logPrefix(), []byte("a"), client.ReturnKey(&keys[0])).
+					DeleteRange(lo, hi).Put(key, []byte("p")).PutStamped(logPrefix(), []byte("b"), client.ReturnKey(&keys[1]))))(t)
+				return keys
+			},
+			"Update": func(lo, hi, key []byte) [][]byte {
+				keys := make([][]byte, 2)
+				testutil.Must(t, db.Update(ctx, func(tx *client.Txn) error {
+					return errors.Join(tx.PutStamped(logPrefix(), []byte("a"), client.ReturnKey(&keys[0])), tx.DeleteAll(succeeds(db.Range(lo, hi))(t)),
+						tx.Put(key, []byte("p")), tx.PutStamped(logPrefix(), []byte("b"), client.ReturnKey(&keys[1])))
+				}))
+				return keys
+			},
+			"gRPC Commit": func(lo, hi, key []byte) [][]byte {
+				return succeeds(kv.Commit(ctx, &pb.CommitRequest{Steps: []*pb.BatchStep{
+					{Step: &pb.BatchStep_PutStamped{PutStamped: &pb.PutStampedStep{Prefix: logPrefix(), Value: []byte("a")}}},
+					{Step: &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: lo, End: hi}}},
+					{Step: &pb.BatchStep_Put{Put: &pb.PutStep{Key: key, Value: []byte("p")}}},
+					{Step: &pb.BatchStep_PutStamped{PutStamped: &pb.PutStampedStep{Prefix: logPrefix(), Value: []byte("b")}}},
+				}}))(t).StampedKeys
+			},
+		}
+		for name, write := range ways {
+			for i := range 5 {
+				testutil.Must(t, db.Prefix(logPrefix()).DeleteAll(ctx))
+				old := succeeds(db.All().PutStamped(ctx, logPrefix(), []byte("o")))(t)
+				tc := []struct {
+					lo, hi, key []byte
+					want        string
+				}{
+					{old, end, lowKey(), "b"},
+					{old, end, highKey(), "b"}, // a commit in two shards
+					{old, end, old, "pb"},
+					{logPrefix(), end, lowKey(), "b"},
+					{logPrefix(), append(bytes.Clone(old), 0), lowKey(), "ab"},
+				}[i]
+				returned := write(tc.lo, tc.hi, tc.key)
+				keys, values := readLog(t, db, nil)
+				if values != tc.want || len(returned) != 2 || returned[0] == nil || !bytes.Equal(returned[1], keys[len(keys)-1]) {
+					t.Errorf("%s, case %d: the log has %q, want %q; the keys are %q", name, i, values, tc.want, returned)
+				}
+			}
 		}
 	})
 }

@@ -22,7 +22,10 @@ type writeSet struct {
 	bytes   int                     // at least those of its steps
 
 	stamped stampedPuts
-	puts    []wire.Sub // those of stamped
+	// ordered is the stamped puts, and the later range deletions that may remove them, in the order of the calls. Whether one does
+	// depends on the version of the commit, so the shard has to decide that.
+	ordered []wire.Sub
+	early   int // so many of them come before the writes of single keys, which no deletion may follow
 }
 
 // keyWrite is what a transaction does to one key. A step that modifies a row is folded into the transaction's own put or deletion
@@ -157,9 +160,9 @@ func (w *writeSet) replace(k keyWrite) {
 	w.bytes += k.size()
 }
 
-// addStamped adds the put that stamped has returned last, and takes ownership of its memory.
-func (w *writeSet) addStamped(s wire.Sub) {
-	w.puts = append(w.puts, s)
+// addOrdered adds a step to ordered, and takes ownership of its memory. A put must be the one that stamped has returned last.
+func (w *writeSet) addOrdered(s wire.Sub) {
+	w.ordered = append(w.ordered, s)
 	w.bytes += s.Size()
 }
 
@@ -168,11 +171,12 @@ func (w *writeSet) clear(span wire.Span) {
 		w.points.Delete(s)
 		w.bytes -= s.size()
 	}
-	for i := len(w.puts) - 1; i >= 0; i-- {
-		if (wire.Spans{span}).Covers(wire.StampsFrom(w.puts[i].Key, 0)) {
-			w.bytes -= w.puts[i].Size()
-			w.puts, w.stamped.sinks = slices.Delete(w.puts, i, i+1), slices.Delete(w.stamped.sinks, i, i+1)
-		}
+	mayRemove := func(s wire.Sub) bool {
+		return s.IsStamped() && (wire.Spans{span}).Meets(wire.Spans{wire.StampsFrom(s.Key, 0)})
+	}
+	if slices.ContainsFunc(w.ordered, mayRemove) {
+		w.addOrdered(wire.Sub{Code: wire.OpDeleteRange, Key: span.Start, Value: span.End})
+		w.early = len(w.ordered)
 	}
 	w.cleared = wire.Union(append(w.cleared, span))
 	w.bytes += wire.SubHeaderSize + len(span.Start) + len(span.End)
@@ -194,14 +198,17 @@ func (w *writeSet) steps(buf []byte) []byte {
 	for _, span := range w.cleared {
 		buf = (&wire.Sub{Code: wire.OpDeleteRange, Key: span.Start, Value: span.End}).Append(buf)
 	}
+	for _, s := range w.ordered[:w.early] {
+		buf = s.Append(buf)
+	}
 	for _, s := range w.within(wire.Span{Start: base.UserStart(), End: base.UserEnd()}) {
 		for i := range s.earlier {
 			buf = s.earlier[i].Append(buf)
 		}
 		buf = s.Append(buf)
 	}
-	for i := range w.puts {
-		buf = w.puts[i].Append(buf)
+	for _, s := range w.ordered[w.early:] {
+		buf = s.Append(buf)
 	}
 	return buf
 }
