@@ -54,9 +54,9 @@ podMonitor: {enabled: true, tlsSecret: scraper}`,
 	{name: "folder", values: `
 tls: {secret: nodes, adminSecret: admin}
 etcd: {enabled: true, keyspace: prod, advertise: "$(POD_NAME).example.com:12379"}
-backup: {url: nightly, claim: shared, keySecret: keys, cron: "30 2 * * *", incremental: true, continuous: true, keep: 14}`,
+backup: {url: nightly, claim: shared, keySecret: keys, cron: "30 2 * * *", incremental: true, continuous: true, keep: 14, keepFor: 30d}`,
 		has: []string{"--tls-cert=", "--etcd-keyspace=prod", "--etcd-advertise=$(POD_NAME).example.com:12379", `"keyspace","create","prod"`,
-			"--backup-dir=", "--backup-key-file=", `"nightly","--cron=30 2 * * *","--keep=14","--incremental=true","--continuous=true"`}},
+			"--backup-dir=", "--backup-key-file=", `"nightly","--cron=30 2 * * *","--keep=14","--keep-for=30d","--incremental=true","--continuous=true"`}},
 	{name: "S3", values: `
 etcd: {enabled: true, keyspace: ""}
 backup:
@@ -64,7 +64,7 @@ backup:
   s3: {endpoint: "https://s3.example.com", region: north, credentialsSecret: s3, caSecret: s3-ca}`,
 		has: []string{"--backup-s3-endpoint=https://s3.example.com", "--backup-s3-region=north", "--backup-s3-credentials-file=", "--backup-s3-ca=",
 			`"--incremental=false","--continuous=false"`},
-		lacks: []string{"--etcd-keyspace", `"keyspace"`, "--backup-dir"}},
+		lacks: []string{"--etcd-keyspace", `"keyspace"`, "--backup-dir", "--keep"}},
 	{name: "restore with a role", values: `
 serviceAccountName: writer
 settings: {backup-s3-auth: web-identity}
@@ -379,7 +379,8 @@ func TestBadValuesAreRejectedWithTheRemedy(t *testing.T) {
 		`backup: {url: "s3://id:key@bucket/prod"}`:                                                      "without credentials",
 		`backup: {url: "s3://bucket/prod", claim: shared}`:                                              "set backup.s3.endpoint",
 		`backup: {url: prod, claim: shared, cron: daily}`:                                               "five fields",
-		`backup: {url: prod, claim: shared, keep: 0}`:                                                   "at least 1",
+		`backup: {url: prod, claim: shared, keep: -1}`:                                                  "not be negative",
+		`backup: {url: prod, claim: shared, keepFor: 1 week}`:                                           "such as 12h",
 		`{storage: {keySecret: disk}, backup: {claim: shared}}`:                                         "settings.backup-key-file=none",
 		`backup: {keySecret: keys}`:                                                                     "without a place for backups",
 		`backup: {s3: {credentialsSecret: s3}}`:                                                         "without backup.s3.endpoint",

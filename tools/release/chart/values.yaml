@@ -156,7 +156,10 @@ backup:
   cron: "@daily" # in UTC
   incremental: false
   continuous: false # also copy all changes, so that any time since the oldest backup can be restored
-  keep: 7 # number of backups
+  # Limits of the schedule, as --keep and --keep-for of "shardctl backup schedule set". Without either, a new schedule keeps
+  # all backups of the last seven days, and at least the newest seven. An existing schedule keeps a limit that is not set here.
+  keep: 0 # number of backups
+  keepFor: "" # such as 30d
   # Existing PersistentVolumeClaim for backups to a directory. It must be ReadWriteMany, and writable for user 65532.
   claim: ""
   s3:

@@ -125,8 +125,11 @@
   {{- if not (regexMatch "^\\s*(@[a-z]+|@every\\s+\\S+|\\S+(\\s+\\S+){4})\\s*$" .cron) }}
     {{- fail (printf "backup.cron is %q: give the five fields of crontab, @hourly, @daily, @weekly or \"@every 6h\"" .cron) }}
   {{- end }}
-  {{- if lt (int .keep) 1 }}
-    {{- fail "backup.keep must be at least 1" }}
+  {{- if lt (int .keep) 0 }}
+    {{- fail "backup.keep must not be negative" }}
+  {{- end }}
+  {{- if not (regexMatch "^(0?|[1-9]\\d*[mhdy])$" .keepFor) }}
+    {{- fail (printf "backup.keepFor is %q: give a time such as 12h or 30d" .keepFor) }}
   {{- end }}
   {{- if and .keySecret (not (or .claim .s3.endpoint)) }}
     {{- fail "backup.keySecret has no effect without a place for backups: set backup.claim or backup.s3.endpoint" }}

@@ -28,7 +28,7 @@ Tests compare these tables with values.yaml.
   "tls": {"issuer": "", "issuerKind": "Issuer", "issuerGroup": "cert-manager.io", "clusterID": "", "hosts": [], "caBundle": "",
     "attributes": {}, "secret": "", "adminSecret": ""},
   "etcd": {"enabled": false, "keyspace": "", "createKeyspace": false, "advertise": ""},
-  "backup": {"url": "", "cron": "@daily", "incremental": false, "continuous": false, "keep": 7, "claim": "", "keySecret": "",
+  "backup": {"url": "", "cron": "@daily", "incremental": false, "continuous": false, "keep": 0, "keepFor": "", "claim": "", "keySecret": "",
     "s3": {"endpoint": "", "region": "", "credentialsSecret": "", "caSecret": ""}}
 }` }}
 {{- include "shardd.fill" (list .Values $empty) }}

@@ -22,7 +22,13 @@ container of its own. All commands are idempotent, and Kubernetes repeats those 
 {{- with .Values.backup }}
   {{- if .url }}
     {{- /* A schedule keeps what the command does not name, so a value that is false needs its flag too. */}}
-    {{- $args := list "backup" "schedule" "set" $name .url (print "--cron=" .cron) (print "--keep=" (int .keep)) }}
+    {{- $args := list "backup" "schedule" "set" $name .url (print "--cron=" .cron) }}
+    {{- if .keep }}
+      {{- $args = append $args (print "--keep=" (int .keep)) }}
+    {{- end }}
+    {{- if .keepFor }}
+      {{- $args = append $args (print "--keep-for=" .keepFor) }}
+    {{- end }}
     {{- $args = append $args (print "--incremental=" (not (not .incremental))) }}
     {{- $args = append $args (print "--continuous=" (not (not .continuous))) }}
     {{- $_ := set $commands "backup" (concat $args $connect) }}
