@@ -167,7 +167,7 @@ func (r *priorityRun) writeRate(ctx context.Context, f func()) (float64, error) 
 func (r *priorityRun) withImport(ctx context.Context, f func(context.Context) error) error {
 	running, stop := context.WithCancel(ctx)
 	defer stop()
-	args := append([]string{"--endpoints", strings.Join(r.endpoints, ","), "import", "-", "--format", "csv"}, r.cfg.ImportFlags...)
+	args := append([]string{"--endpoints", strings.Join(r.endpoints, ","), "import", "-", "--format", "csv", "--overwrite"}, r.cfg.ImportFlags...)
 	cmd := exec.CommandContext(running, r.cfg.Shardctl, args...)
 	var said strings.Builder
 	cmd.Stderr = &said

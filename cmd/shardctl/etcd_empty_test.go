@@ -60,7 +60,7 @@ func TestAnExportToEtcdThatFindsNothingSaysWhy(t *testing.T) {
 	run(0, "^warning: the cluster has no ordinary rows.*snapshot save.*exported 0 rows", "export", "etcd", server.URL)
 	run(0, "", "put", "a", "1")
 	run(0, "^warning: no row begins with /a.*exported 0 rows", "export", "etcd", server.URL, "/a", "--prefix")
-	run(0, "^warning: no row follows the position", "export", "etcd", server.URL, "--from=61")
+	run(0, "^warning: no row follows the position", "export", "etcd", server.URL, "--from=61", "--no-snapshot")
 	run(0, "^exported 1 row", "export", "etcd", server.URL)
 }
 

@@ -73,7 +73,8 @@ func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 	position := fmt.Sprintf("%x", "a/compacted")
 	run(cli.ExitFailed, `refuses key "/out/d".*--from `+position+`\.`, out...)
 	run(0, "", "put", "a/d", "small")
-	run(0, `"one_moment": false.*"rows": 4`, append(out, "--from", position, "-o", "json")...)
+	run(cli.ExitUsage, "later state.*--no-snapshot", append(out, "--from", position)...)
+	run(0, `"one_moment": false.*"rows": 4`, append(out, "--no-snapshot", "--from", position, "-o", "json")...)
 	if got := server.Ctl("get", "/out/", "--prefix", "--print-value-only"); got != "again\n2\nnew\nsmall\n\nhere\n\x00\xff\n" {
 		t.Errorf("etcd has %q", got)
 	}
@@ -96,9 +97,14 @@ func TestExportAndImportKeepExpiries(t *testing.T) {
 		for _, name := range []string{"rows.jsonl", "rows.csv"} {
 			name = filepath.Join(v.dir, name)
 			run(0, "", "export", name)
-			run(0, "", "import", name, "--no-expiry")
+			run(0, "imported 2 rows", "import", name)
+			run(cli.ExitConflict, "kept 1 row", "import", name, "--no-expiry")
+			run(0, "", "import", name, "--no-expiry", "--overwrite")
 			run(0, "does not expire", "ttl", "a")
-			run(0, "rows that expire: 1", "import", name)
+			run(cli.ExitConflict, "kept 1 row", "import", name)
+			run(0, "", "put", "a", "1", "--ttl=2h")
+			run(cli.ExitConflict, "kept 1 row", "import", name)
+			run(0, "rows that expire: 1", "import", name, "--overwrite")
 			run(0, regexp.QuoteMeta(want), "export", "--format=csv")
 		}
 		run(0, "imported 0 rows.*expired already: 1", "import", v.file("old.csv", "key;value;Shardd Expires\nc;3;1999-01-01 00:00:00Z\n"))

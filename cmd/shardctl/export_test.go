@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -8,8 +9,11 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
@@ -76,18 +80,58 @@ func TestAnExportIsOfOneStateOrFails(t *testing.T) {
 
 		file := filepath.Join(t.TempDir(), "rows")
 		u.run("export -o json --resume", 0, `"one_moment": true`, file)
-		whole, err := os.ReadFile(file)
-		if err == nil {
-			err = os.Truncate(file, int64(len(whole)/2+9))
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		whole := testutil.Result(os.ReadFile(file))(t)
+		testutil.Must(t, os.Rename(file, file+".partial"), os.Truncate(file+".partial", int64(len(whole)/2+9)))
+		u.run("export", cli.ExitUsage, "has not finished", file)
+		u.run("export --resume", cli.ExitUsage, "(?s)later state.*--no-snapshot", file)
 		u.run("export --resume --require-snapshot", cli.ExitUsage, "later state", file)
 		u.run("export --no-snapshot --require-snapshot", cli.ExitUsage, "not both")
-		u.run("export --resume", 0, "later state(?s:.*)exported 3 rows", file)
+		u.run("export --resume --no-snapshot", 0, "exported 3 rows", file)
 		if again, _ := os.ReadFile(file); string(again) != string(whole) {
 			t.Errorf("the resumed file has %d bytes, want %d", len(again), len(whole))
+		}
+	})
+}
+
+func TestAnInterruptedExportLacksItsName(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		u := backupUser{t, s, s.startNodes(1)[0]}
+		u.run("init --splits-file "+testutil.WriteFile(t, filepath.Join(t.TempDir(), "splits"), "c\ne\n"), 0, "")
+		for _, key := range "abcdef" {
+			u.run("put", 0, "", string(key), strings.Repeat("x", 300<<10))
+		}
+		s.Net.ChangeLink(s.Clients, s.Machines()[0].Host, func(l *memnet.Link) { l.Latency = 10 * time.Millisecond })
+		// interrupt ends an export once it has written something, and returns the names of the files that are left.
+		interrupt := func(file string) []string {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			go func() {
+				for ctxutil.Sleep(ctx, time.Millisecond) {
+					if names, _ := filepath.Glob(file + "*"); len(names) > 0 {
+						if info, err := os.Stat(names[0]); err == nil && info.Size() > 0 {
+							cancel()
+						}
+					}
+				}
+			}()
+			vars := map[string]string{"SHARDCTL_ENDPOINTS": u.endpoints, "SHARDCTL_CONFIG": os.DevNull}
+			root := newRoot(func(name string) string { return vars[name] }, networkOf(s.Dial))
+			if cli.Execute(ctx, root, []string{"export", file, "--parallel=1"}, nil, new(locked), new(locked)) == 0 {
+				t.Fatal("the export has finished")
+			}
+			return testutil.Result(filepath.Glob(file + "*"))(t)
+		}
+		if left := interrupt(filepath.Join(t.TempDir(), "rows.csv")); len(left) > 0 {
+			t.Errorf("an export that cannot be resumed has left %q", left)
+		}
+		file := filepath.Join(t.TempDir(), "rows")
+		if left := interrupt(file); len(left) != 1 || left[0] != file+".partial" {
+			t.Fatalf("the export has left %q", left)
+		}
+		u.run("export --resume --no-snapshot -o json", 0, `"one_moment": false`, file)
+		if got := string(testutil.Result(os.ReadFile(file))(t)); got != u.run("export", 0, "") {
+			t.Errorf("the resumed file has %d lines", strings.Count(got, "\n"))
 		}
 	})
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"strings"
 	"testing"
@@ -116,14 +117,15 @@ func TestResumingAnExportSparesOtherFiles(t *testing.T) {
 		d := s.deskAt(s.startNodes(1)...)
 		d.want(0, "made", "init")
 		for _, text := range []string{"a token without a line end", `{"keys": [1, 2]}`, "a line\n"} {
-			file := v.file("other", text)
-			d.want(cli.ExitUsage, "does not end with an exported row", "export --resume", file)
+			file := v.file("other.partial", text)
+			d.want(cli.ExitUsage, "exists", "export --resume --no-snapshot", file)
+			d.want(cli.ExitUsage, "does not end with an exported row", "export --resume", strings.TrimSuffix(file, ".partial"))
 			if got, _ := os.ReadFile(file); string(got) != text {
 				t.Errorf("%q has become %q", text, got)
 			}
 		}
-		for _, torn := range []string{`{"k`, `{"key":"a","va`, `{"key_base64":"`} {
-			d.want(0, "exported 0 rows", "export --resume", v.file("torn", torn))
+		for i, torn := range []string{`{"k`, `{"key":"a","va`, `{"key_base64":"`} {
+			d.want(0, "exported 0 rows", "export --resume", strings.TrimSuffix(v.file(fmt.Sprint(i, ".partial"), torn), ".partial"))
 		}
 	})
 }

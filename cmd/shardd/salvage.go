@@ -4,10 +4,8 @@ import (
 	"bufio"
 	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"time"
@@ -87,19 +85,11 @@ func (s *salvage) writeFile(name string) error {
 		return cli.Fail(cli.ExitUsage, "Name a file on another disk.", "%s is inside the data directory, which must not be modified",
 			name)
 	}
-	file, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if errors.Is(err, fs.ErrExist) {
-		return cli.Fail(cli.ExitUsage, "Name another file, or delete it.", "%s exists", name)
-	} else if err != nil {
-		return cli.Usagef("%w", err)
+	file, err := cli.CreateFile(name, false)
+	if err != nil {
+		return err
 	}
-	if err = s.write(file); err == nil {
-		err = file.Sync()
-	}
-	if err = errors.Join(err, file.Close()); err != nil {
-		return errors.Join(err, os.Remove(name))
-	}
-	return nil
+	return file.Finish(s.write(file))
 }
 
 func (s *salvage) write(out io.Writer) error {

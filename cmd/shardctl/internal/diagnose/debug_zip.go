@@ -6,8 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"sync"
 	"time"
 
@@ -91,18 +89,11 @@ func (b *bundle) save(ctx context.Context, name string) (err error) {
 	if name == "-" {
 		return cli.Usagef("the zip file cannot be written to standard output: name a file")
 	}
-	f, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if errors.Is(err, fs.ErrExist) {
-		return cli.Fail(cli.ExitUsage, "Name another file, or remove it.", "%s exists", name)
-	}
+	f, err := cli.CreateFile(name, false)
 	if err != nil {
-		return cli.Usagef("%w", err)
+		return err
 	}
-	defer func() {
-		if err = cmp.Or(err, f.Close()); err != nil {
-			_ = os.Remove(name) // the first error says more
-		}
-	}()
+	defer func() { err = f.Finish(err) }()
 	s, err := takeSurvey(ctx, b.o, b.a)
 	if err != nil {
 		return err

@@ -8,10 +8,7 @@ import (
 	"encoding/csv"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -56,12 +53,13 @@ and "version", or CSV with a header row. Keys and values that are not UTF-8 are 
 and "value_base64". CSV also uses base64 for text with control characters, and for text that a spreadsheet would treat
 as a formula. A row with a TTL has its expiry time under "shardd_expires".
 
-All rows are of one state, and the cluster keeps serving. If the nodes lose that state, the export fails. To continue an
-interrupted export after the last row in the file, pass --resume. The remaining rows then come from a later state.
+All rows are of one state, and the cluster keeps serving. If the nodes lose that state, the export fails. Until it has
+finished, the file is called FILE.partial. To continue an interrupted export after the last row there, pass --resume.
+The remaining rows then come from a later state, so that also needs --no-snapshot.
 
 An export cannot hold keyspaces, so it needs --skip-keyspaces if its range contains one. To copy a keyspace, use
 "shardctl backup" or "etcdctl snapshot save".`,
-		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
+		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume --no-snapshot\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			name := "-"
@@ -82,8 +80,6 @@ An export cannot hold keyspaces, so it needs --skip-keyspaces if its range conta
 				return cli.Usagef("--resume works only with a file of JSON lines")
 			case f.requireSnapshot && f.noSnapshot:
 				return cli.Usagef("give --require-snapshot or --no-snapshot, but not both")
-			case f.requireSnapshot && f.resume:
-				return cli.Usagef("--resume reads the remaining rows from a later state, so it does not work with --require-snapshot")
 			case f.parallel < 1 || f.parallel > 256:
 				return cli.Usagef("--parallel %d: want 1 to 256", f.parallel)
 			}
@@ -97,7 +93,7 @@ An export cannot hold keyspaces, so it needs --skip-keyspaces if its range conta
 	fl.BoolVar(&f.resume, "resume", false, "continue an interrupted export to this file")
 	fl.IntVar(&f.parallel, "parallel", 4, "read this many shards at the same time")
 	fl.BoolVar(&f.noSnapshot, "no-snapshot", false, noSnapshotUsage)
-	fl.BoolVar(&f.requireSnapshot, "require-snapshot", false, "refuse --resume and --no-snapshot, with which the rows need not be of one state")
+	fl.BoolVar(&f.requireSnapshot, "require-snapshot", false, "refuse --no-snapshot, with which the rows need not be of one state")
 	fl.BoolVar(&f.skipKeyspaces, "skip-keyspaces", false, skipKeyspacesUsage)
 	c.AddCommand(newExportEtcd(o))
 	return c
@@ -110,97 +106,89 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 			return err
 		}
 	}
-	out := c.OutOrStdout()
-	var last []byte
-	if name != "-" {
-		file, from, err := f.open(name)
+	if name == "-" {
+		done, err := f.write(ctx, o, c, db, c.OutOrStdout(), nil)
 		if err != nil {
-			return err
+			return advise(err, "The export is incomplete: delete its output, and start over.")
 		}
-		defer file.Close()
-		out, last = file, from
+		return done.end(false) // standard output has the rows
 	}
+	file, err := cli.CreateFile(name, f.resume)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	last, err := seekAfterLastRow(file)
+	if err != nil {
+		return err
+	} else if last != nil && !f.noSnapshot {
+		return cli.Fail(cli.ExitUsage, "Pass --no-snapshot to accept that, or delete the file and start over.",
+			"the remaining rows would come from a later state than those in %s", file.Name())
+	}
+	done, err := f.write(ctx, o, c, db, file, last)
+	if canResume := f.format != "csv" && !f.requireSnapshot && (last != nil || done.rows > 0); err != nil && canResume {
+		return advise(err, "The export is incomplete: delete %s, and start over.\nIf the rows need not be of one state, repeat the "+
+			"command with --resume --no-snapshot.", file.Name())
+	}
+	if err := file.Finish(err); err != nil {
+		return err
+	}
+	return done.end(o.JSON())
+}
+
+// write exports the rows after a key, or all rows if that is nil.
+func (f *exportFlags) write(ctx context.Context, o *env.Conn, c *cobra.Command, db *client.DB, out io.Writer, last []byte) (*rowProgress, error) {
 	buffered := bufio.NewWriterSize(out, 256<<10)
 	write, flush := jsonRows(buffered)
 	if f.format == "csv" {
 		write, flush = csvRows(buffered)
 	}
 	done := newRowProgress(c, "exported")
-	asJSON := o.Output == "json" && name != "-" // without a file, standard output has the rows
 	source := rowSource{prefix: []byte(f.prefix), after: last, latest: f.noSnapshot, parallel: f.parallel}
-	if last != nil && !f.noSnapshot && !asJSON {
-		fmt.Fprintln(c.ErrOrStderr(), "warning: the remaining rows come from a later state than those in the file")
-	}
 	for row, err := range source.rows(ctx, db, done) {
 		if err == nil {
 			err = write(row)
 		}
 		if err != nil {
-			err = o.Explain(ctx, errors.Join(err, flush()))
-			if e := new(cli.Error); errors.As(err, &e) {
-				e.Next = strings.TrimSpace(e.Next + " The export is incomplete: delete its output, and start over.")
-				if name != "-" && f.format != "csv" && !f.requireSnapshot {
-					e.Next += fmt.Sprintf("\nIf the rows need not be of one state, run `shardctl export %s --resume` with the same range and flags.", name)
-				}
-			}
-			return err
+			return done, o.Explain(ctx, errors.Join(err, flush()))
 		}
 		if !row.Expires.IsZero() {
 			done.expiring++
 		}
 		done.add(1, len(row.Key)+len(row.Value))
 	}
-	if err := flush(); err != nil {
-		return fmt.Errorf("write %s: %w", name, err)
-	}
-	return done.end(asJSON)
+	return done, flush()
 }
 
-// open makes the file, or opens it to go on. last is the key of its last whole row, nil if there is none; what follows that
-// row is cut off.
-func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) {
-	if !f.resume {
-		file, err = os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-		if errors.Is(err, fs.ErrExist) {
-			return nil, nil, cli.Fail(cli.ExitUsage, "Pass --resume to continue the export, or name another file.", "%s exists", name)
-		}
-		return file, nil, err
-	}
-	if file, err = os.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o600); err != nil {
-		return nil, nil, err
-	}
-	defer func() {
-		if err != nil {
-			_ = file.Close() // only read so far
-		}
-	}()
+// seekAfterLastRow cuts off what follows the last whole row of a file. It returns the key of that row, or nil if there is none.
+func seekAfterLastRow(file *cli.File) (last []byte, _ error) {
 	size, err := file.Seek(0, io.SeekEnd)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	from := max(0, size-2*input.MaxLine) // a whole row is in it, if there is one
 	tail := make([]byte, size-from)
 	if _, err := io.ReadFull(io.NewSectionReader(file, from, size-from), tail); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	end := bytes.LastIndexByte(tail, '\n') + 1
-	foreign := cli.Usagef("%s does not end with an exported row, and was left unchanged: check the name, or export to another file", name)
+	foreign := cli.Usagef("%s does not end with an exported row, and was left unchanged: check the name, or export to another file", file.Name())
 	if end == 0 && !beginsRow(tail) {
-		return nil, nil, foreign
+		return nil, foreign
 	}
 	if end > 0 {
 		line := tail[bytes.LastIndexByte(tail[:end-1], '\n')+1 : end]
 		var row jsonRow
 		if err := json.Unmarshal(line, &row); err != nil || row.key() == nil {
-			return nil, nil, foreign
+			return nil, foreign
 		}
 		last = row.key()
 	}
 	if err := file.Truncate(from + int64(end)); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	_, err = file.Seek(0, io.SeekEnd)
-	return file, last, err
+	return last, err
 }
 
 // beginsRow reports whether b may be the start of a line that jsonRows has written.

@@ -39,7 +39,7 @@ keyspaces, so it needs --skip-keyspaces if its range contains one.
 
 All rows are of one state, and the cluster keeps serving. If the export is interrupted, you can
 start it again with --overwrite. It also prints a --from flag that resumes it, but the remaining rows then come from a
-later state.`,
+later state, so that also needs --no-snapshot.`,
 		Example: "  shardctl export etcd http://etcd1:2379 --dry-run\n  shardctl export etcd http://etcd1:2379 app/ --prefix --to-prefix /app/",
 		Args:    etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -49,6 +49,9 @@ later state.`,
 			}
 			if f.after, err = f.position(f.from); err != nil {
 				return err
+			}
+			if f.from != "" && !f.noSnapshot {
+				return cli.Usagef("--from copies the remaining rows from a later state: pass --no-snapshot to accept that")
 			}
 			cluster, err := f.client(c, o, args[0])
 			if err != nil {
@@ -67,7 +70,7 @@ later state.`,
 					err = advise(err, "If the nodes cannot keep one state, stop the writers and add --no-snapshot.")
 				}
 				if err != nil && w.Stored != nil {
-					return advise(err, "Some rows were stored. To copy the rest from a later state, repeat the command with --from %x.", f.unmapped(w.Stored))
+					return advise(err, "Some rows were stored. To copy the rest from a later state, repeat the command with --no-snapshot --from %x.", f.unmapped(w.Stored))
 				}
 				return err
 			})

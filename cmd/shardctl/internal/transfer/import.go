@@ -44,6 +44,7 @@ type importFlags struct {
 	priority   priority
 	dryRun     bool
 	noExpiry   bool
+	overwrite  bool
 }
 
 // priority is the value of --priority.
@@ -86,9 +87,10 @@ standard input.
 A row with a time under "shardd_expires", such as 2030-01-31T12:00:00Z, expires at that time. A row that has already
 expired is skipped.
 
-Existing keys are overwritten. If the file has the same key twice, the last row wins. Rows are checked in chunks, and
-a chunk with a bad row is not written. An interrupted import prints the --from-line flag that resumes it. It is also
-safe to start over.
+If the cluster has a key with another value or expiry, the import keeps that row, stores all others, and exits with 6.
+Pass --overwrite to replace such rows. If the file has the same key twice, the last row wins. Rows are checked in chunks,
+and a chunk with a bad row is not written. An interrupted import prints the --from-line flag that resumes it. It is also
+safe to start over. Both may need --overwrite if the file has a key twice.
 
 A file from "shardd debug salvage" also has the rows of keyspaces. If the cluster has no keyspace of that name, the
 import writes the rows, checks them and activates the keyspace, which needs an admin. A keyspace that the cluster already
@@ -128,11 +130,16 @@ has stays as it is.`,
 				im.keyspaces = fileKeyspaces{admin: a, timeout: o.Timeout}
 				err = im.read(in, args[0])
 				if err == nil {
-					err = im.keyspaces.activate(ctx, im.done)
+					if err = im.differences(); err == nil {
+						err = im.keyspaces.activate(ctx, im.done)
+					}
 					return cmp.Or(im.done.end(o.JSON()), err)
 				}
 				err = o.Explain(ctx, err)
-				if im.stored > 0 {
+				if errors.Is(im.failed, client.ErrDenied) && !f.overwrite {
+					err = advise(err, "Without --overwrite, an import also needs the right to read its keys.")
+				}
+				if im.stored > 0 && im.done.different == 0 {
 					err = advise(err, "All rows up to line %d are stored. To resume, pass --from-line %d.", im.stored, im.stored+1)
 				}
 				return err
@@ -148,6 +155,7 @@ has stays as it is.`,
 	f.priority.addFlag(c)
 	fl.BoolVar(&f.dryRun, "dry-run", false, "check the file and list bad rows, but write nothing")
 	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows without a TTL, including rows that have expired")
+	fl.BoolVar(&f.overwrite, "overwrite", false, "replace rows that have another value or expiry")
 	c.AddCommand(newImportEtcd(o))
 	return c
 }
@@ -155,6 +163,8 @@ has stays as it is.`,
 type importRow struct {
 	key, value []byte
 	expiry     client.WriteOption // nil: none
+	expires    time.Time          // of an expiry that is not a TTL
+	replaces   uint64             // the version that the key must have; 0: it must be absent
 }
 
 // check says why a cluster would refuse the row.
@@ -189,6 +199,9 @@ type importer struct {
 	mu     sync.Mutex
 	shards []client.ShardInfo // those that rows have gone to, by their start
 	moved  time.Time          // when the last batch was stored, or the part began
+
+	written   map[uint64][]writtenBatch // by version; empty with --overwrite
+	different []byte                    // a key for which the cluster has another row
 }
 
 // add takes a row, and writes what has gathered once that is enough for a part.
@@ -231,6 +244,9 @@ func (im *importer) flush() error {
 
 // store writes all rows or fails.
 func (im *importer) store(rows []importRow) error {
+	if im.written == nil {
+		im.written = make(map[uint64][]writtenBatch)
+	}
 	slices.SortStableFunc(rows, func(a, b importRow) int { return bytes.Compare(a.key, b.key) })
 	last := rows[:0] // of equal keys, which two batches might write in any order
 	for i, r := range rows {
@@ -321,18 +337,37 @@ func (im *importer) progresses() bool {
 	return time.Since(im.moved) < importPatience
 }
 
-// write stores rows that were in one shard when they were grouped. Writing them twice does no harm.
-func (im *importer) write(ctx context.Context, rows []importRow) error {
+// put sends one batch.
+func (im *importer) put(ctx context.Context, rows []importRow) error {
 	b := client.NewBatch()
 	for _, r := range rows {
+		if !im.flags.overwrite {
+			b.IfVersion(r.key, r.replaces)
+		}
 		if r.expiry == nil {
 			b.Put(r.key, r.value)
 		} else {
 			b.PutWith(r.key, r.value, r.expiry)
 		}
 	}
+	version, err := im.db.All().Batch(ctx, b)
+	if err == nil && !im.flags.overwrite {
+		im.mu.Lock()
+		defer im.mu.Unlock()
+		im.written[version] = append(im.written[version], writtenBatch{string(rows[0].key), string(rows[len(rows)-1].key)})
+	}
+	return err
+}
+
+// write stores rows that were in one shard when they were grouped. Writing them twice does no harm.
+func (im *importer) write(ctx context.Context, rows []importRow) error {
 	for try := 1; ; {
-		_, err := im.db.All().Batch(ctx, b)
+		err := im.put(ctx, rows)
+		if errors.Is(err, client.ErrConflict) {
+			if rows, err = im.toWrite(ctx, rows); err == nil && len(rows) > 0 {
+				continue
+			}
+		}
 		switch {
 		case err == nil:
 			im.noteProgress()

@@ -162,7 +162,7 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 	case errors.Is(err, etcd.ErrCompacted):
 		return advise(err, "Pass --from latest:%x to copy the remaining keys at the current revision. If all keys must come from one "+
 			"revision, delete the imported rows and import a file from `etcdctl snapshot save FILE`.", f.stored)
-	case f.stored != nil && cli.ExitCode(err) != cli.ExitUsage:
+	case f.stored != nil && cli.ExitCode(err) != cli.ExitUsage && cli.ExitCode(err) != cli.ExitConflict:
 		return advise(err, "Some rows were stored. To resume, repeat the command with --from %s:%x.", f.label(), f.stored)
 	}
 	return err
@@ -293,7 +293,9 @@ func looksLikeAddress(name string) bool {
 // pass reads the source once. It writes the rows to db, or without one names those that do not fit.
 func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) (*rowProgress, error) {
 	done := f.progress(c, render.Either(db == nil, "checked", "imported"))
-	im := &importer{flags: &importFlags{parallel: f.parallel, priority: f.priority}, ctx: ctx, db: db, done: done}
+	// A resumed import meets its own rows, which may be of another revision.
+	flags := &importFlags{parallel: f.parallel, priority: f.priority, overwrite: f.overwrite || f.from != ""}
+	im := &importer{flags: flags, ctx: ctx, db: db, done: done}
 	var lost lostLeases
 	err := f.source.Scan(ctx, f.stored, func(from etcd.Row) error {
 		row := importRow{key: f.mapped(from.Key), value: from.Value}
@@ -334,7 +336,7 @@ func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) 
 	if db == nil {
 		lost.warn(c.ErrOrStderr())
 	}
-	return done, im.flush()
+	return done, cmp.Or(im.flush(), im.differences())
 }
 
 // lostLeases counts the keys whose leases etcd has lost. etcd keeps them for ever, and so does the import.

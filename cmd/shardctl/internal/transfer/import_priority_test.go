@@ -72,7 +72,7 @@ func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 		rows := []importRow{{key: []byte("a"), value: value}, {key: []byte("b"), value: value}}
 		im := &importer{ctx: ctx, db: c.Client(t, client.WithTimeout(timeout))}
 		for _, p := range []priority{normalPriority, lowPriority} {
-			im.flags = &importFlags{parallel: len(rows), priority: p}
+			im.flags = &importFlags{parallel: len(rows), priority: p, overwrite: true}
 			began := time.Now()
 			if err := im.store(rows); err != nil || (time.Since(began) > timeout) != (p == lowPriority) {
 				t.Fatalf("%s priority: %v after %s", p, err, time.Since(began))

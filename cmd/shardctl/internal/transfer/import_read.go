@@ -67,7 +67,7 @@ func (im *importer) addLine(line int, row importRow, expires string) error {
 			im.done.expired++
 			return nil
 		}
-		row.expiry = client.ExpireAt(at)
+		row.expiry, row.expires = client.ExpireAt(at), at
 	}
 	return im.add(line, row)
 }

@@ -27,18 +27,18 @@ type rowProgress struct {
 	rows  int64
 	bytes int64
 
-	expiring             int64                   // of rows
-	expired, leased, bad int64                   // left out
-	ofKeyspaces          int64                   // left out
-	leases               int64                   // of an import into a keyspace
-	users                *sharddv1.KeyspaceUsers // of the same; may be nil
-	keyspace             *sharddv1.KeyspaceInfo
-	activated            []*sharddv1.KeyspaceInfo // whose rows a file had
-	kept                 []string                 // keyspaces whose rows were left out, because the cluster has them
-	badRows              []map[string]any
-	revision             int64 // of an etcd that is read
-	hashChecked          *bool // of its file
-	oneMoment            *bool // of the rows of an export
+	expiring               int64                   // of rows
+	expired, leased, bad   int64                   // left out
+	ofKeyspaces, different int64                   // left out
+	leases                 int64                   // of an import into a keyspace
+	users                  *sharddv1.KeyspaceUsers // of the same; may be nil
+	keyspace               *sharddv1.KeyspaceInfo
+	activated              []*sharddv1.KeyspaceInfo // whose rows a file had
+	kept                   []string                 // keyspaces whose rows were left out, because the cluster has them
+	badRows                []map[string]any
+	revision               int64 // of an etcd that is read
+	hashChecked            *bool // of its file
+	oneMoment              *bool // of the rows of an export
 }
 
 func newRowProgress(c *cobra.Command, verb string) *rowProgress {
@@ -85,6 +85,7 @@ func (p *rowProgress) end(asJSON bool) error {
 		{p.expiring, "expiring", "rows that expire"},
 		{p.expired, "expired", "left out, expired already"},
 		{p.leased, "leased", "left out, with a lease"},
+		{p.different, "different", "left out, different in the cluster"},
 		{p.leases, "leases", "leases"},
 		{int64(len(p.users.GetUsers())), "users", "users"},
 		{int64(len(p.users.GetRoles())), "roles", "roles"},
