@@ -25,7 +25,7 @@ func newViews(m *member) *views.Service {
 	return views.New(views.Config{
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Seal: m.batches.Seal, Scans: n.requests.Scans(),
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
-		MaxViews: n.cfg.Settings.MaxViews, MaxKeptBytes: n.cfg.Settings.ViewDiskBytes, Governor: n.governor,
+		MaxViews: n.cfg.Settings.MaxViews, Governor: n.governor,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})
 }

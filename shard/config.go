@@ -138,7 +138,7 @@ type Config struct {
 	CommitNotice time.Duration
 	// WatchHistoryBytes bounds the memory of the history, which serves watches and reads of the past. Default 64 MiB.
 	WatchHistoryBytes int64
-	// ViewDiskBytes bounds the obsolete files that a long read of the past keeps on disk. Default: a quarter of the disk.
+	// ViewDiskBytes bounds the obsolete files that views and long reads of the past keep on disk. Default: a quarter of the disk.
 	ViewDiskBytes uint64
 
 	// MaxSizePerMsg (64 KiB) x MaxInflightMsgs (128) bounds what is in flight to one follower. A single entry may be

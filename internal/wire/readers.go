@@ -37,11 +37,13 @@ type Renewal struct {
 	// Borrowed says that the version is that of an earlier reader.
 	Borrowed bool
 	End      bool
-	// BestEffort says that the reader will probably not go on. The node keeps its rows only with room that nobody else needs.
+	// BestEffort says that the reader will probably not go on. The node keeps its rows, but no record of it.
 	BestEffort bool
+	// Paged says that the reader is a scan that has come back for a further page.
+	Paged bool
 }
 
-const renewalEnds, renewalBorrowed, renewalBestEffort = 1, 2, 4
+const renewalEnds, renewalBorrowed, renewalBestEffort, renewalPaged = 1, 2, 4, 8
 
 // Op returns the request.
 func (r Renewal) Op() Op {
@@ -55,6 +57,9 @@ func (r Renewal) Op() Op {
 	if r.BestEffort {
 		flags |= renewalBestEffort
 	}
+	if r.Paged {
+		flags |= renewalPaged
+	}
 	op.Key = append(binary.BigEndian.AppendUint64(op.Key, r.Reader), flags)
 	op.Key, op.At = append(op.Key, r.Owner[:min(len(r.Owner), maxOwnerBytes)]...), r.Version
 	return op
@@ -67,7 +72,7 @@ func RenewalOf(op *Op) (r Renewal, ok bool) {
 		r.Version = op.At
 		r.Reader, r.Owner = binary.BigEndian.Uint64(op.Key[readerAt:]), string(op.Key[ownerAt:])
 		r.End, r.Borrowed = op.Key[flagsAt]&renewalEnds != 0, op.Key[flagsAt]&renewalBorrowed != 0
-		r.BestEffort = op.Key[flagsAt]&renewalBestEffort != 0
+		r.BestEffort, r.Paged = op.Key[flagsAt]&renewalBestEffort != 0, op.Key[flagsAt]&renewalPaged != 0
 	}
 	return r, ok
 }
@@ -95,10 +100,10 @@ var losses = [Losses]struct{ name, text string }{
 	LossUnknown: {"unknown", "the nodes name no cause"},
 	LossMoved:   {"moved", "every replica has received its rows in a Raft snapshot since, and the nodes that had the shard before do not have them either"},
 	LossRestart: {"restart", "the nodes that had them have restarted"},
-	LossSilence: {"silence", fmt.Sprintf("the version was not renewed in time, because its reader had ended, was paused or could not reach "+
-		"the nodes; they wait for at most %.0f s", ReaderKeeps.Seconds())},
+	LossSilence: {"silence", fmt.Sprintf("the version was not renewed in time: its reader had ended or paused, or the nodes were "+
+		"unreachable or overloaded; they wait for at most %.0f s", ReaderKeeps.Seconds())},
 	LossRestore:   {"restore", "a restore has replaced them"},
-	LossMemory:    {"memory", "the nodes had no memory left for them; end old readers (`shardctl views list`), or raise the setting watch-history"},
+	LossMemory:    {"memory", "the nodes had no memory left for them, and readers like this one used the most; end old readers (`shardctl views list`), or raise the setting watch-history"},
 	LossDiskLimit: {"disk-limit", "open readers kept more disk space than the setting view-disk-limit allows; see `shardctl views list`"},
 	LossDiskLow:   {"disk-low", "the nodes needed the disk space to stay above the setting disk-low"},
 	LossClosed:    {"closed", "an operator has ended the reader with `shardctl views close`"},

@@ -7,7 +7,7 @@ import (
 )
 
 // bestEffort is what a base is kept for by readers that will probably not go on, such as the many first pages of lists. They have no
-// record of their own, and lose their bases before any other reader or any watch loses something.
+// record of their own, and share one account.
 type bestEffort struct {
 	until time.Duration
 	// resumable is until when a reader with a name may take the base over. A reader that has had a name does not extend that, or
@@ -19,11 +19,11 @@ type bestEffort struct {
 func (l *Log) keepBestEffortLocked(r wire.Renewal) {
 	now := l.now()
 	until := now + wire.ReaderKeeps
-	if place := l.mu.named[r.Reader]; place != nil {
-		if b := place.Value.(*reader).base; b != nil {
-			b.bestEffort.until = until
+	if named := l.mu.named[r.Reader]; named != nil {
+		if named.base != nil {
+			named.base.bestEffort.until = until
 		}
-		l.removeReaderLocked(place)
+		l.removeReaderLocked(named)
 		return
 	}
 	if l.mu.closed {
@@ -34,24 +34,4 @@ func (l *Log) keepBestEffortLocked(r wire.Renewal) {
 	if b := l.attachLocked(r.Version, func(b *baseRows) bool { return b.inWindow() || now < b.until }); b != nil {
 		b.bestEffort = bestEffort{until, until}
 	}
-}
-
-// dropBestEffortLocked ends the readers of best effort of the oldest base behind the window. It returns false if there are none.
-func (l *Log) dropBestEffortLocked() bool {
-	for _, b := range l.mu.bases {
-		if !b.inWindow() && b.bestEffort.until != 0 {
-			l.endBestEffortLocked(b, wire.LossMemory)
-			l.sweepBasesLocked(nil)
-			return true
-		}
-	}
-	return false
-}
-
-// endBestEffortLocked lets the next sweep drop a base, unless other readers need it.
-func (l *Log) endBestEffortLocked(b *baseRows, cause wire.Loss) {
-	if l.now() < b.bestEffort.until {
-		l.noteLossLocked(b.least, b.version, cause)
-	}
-	b.bestEffort = bestEffort{}
 }

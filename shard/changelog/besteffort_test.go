@@ -16,11 +16,11 @@ func (o *overwriter) firstPage(id uint64) wire.Renewal {
 }
 
 // The open reader is the holder of a token, and so renews less often than the first pages come.
-func TestReadersOfBestEffortDisplaceNoReaderAndNoWatch(t *testing.T) {
+func TestReadersOfBestEffortDisplaceNoReaderAndNoSmallerWatch(t *testing.T) {
 	withStore(t, 256<<10, func(s *testStore) {
 		o, watched := &overwriter{testStore: s}, userKey("watched")
 		h := s.Open(wire.SpanOf(watched), noReplicas)
-		for range 450 { // more than the readers can get
+		for range 250 { // less than half of what the window leaves
 			o.version++
 			s.write(feed.Put, watched, o.version, 800)
 		}
@@ -39,7 +39,26 @@ func TestReadersOfBestEffortDisplaceNoReaderAndNoWatch(t *testing.T) {
 	})
 }
 
-func TestReadersOfBestEffortLeaveTheDiskToOthers(t *testing.T) {
+func TestAFirstPageLastsItsMinuteWhileAWatchFillsTheMemory(t *testing.T) {
+	withStore(t, 256<<10, func(s *testStore) {
+		o := &overwriter{testStore: s}
+		h := s.Open(allRows(), noReplicas)
+		o.run(20 * time.Second)
+		if h.Read([]uint64{0}).Floor[0].Value == 0 {
+			t.Fatal("the watched changes have not reached the limit")
+		}
+		r := o.firstPage(1)
+		o.run(wire.ReaderKeeps - time.Second)
+		s.want(allRows(), r.Version, readable)
+	})
+}
+
+func TestAbandonedReadersLeaveTheDiskToOthers(t *testing.T) {
+	t.Run("first pages", func(t *testing.T) { testLeavesTheDisk(t, true) })
+	t.Run("tokens", func(t *testing.T) { testLeavesTheDisk(t, false) })
+}
+
+func testLeavesTheDisk(t *testing.T, bestEffort bool) {
 	withStore(t, 1<<20, func(s *testStore) {
 		o := &overwriter{testStore: s}
 		replace := func() { // each pin keeps a file of its own
@@ -50,6 +69,7 @@ func TestReadersOfBestEffortLeaveTheDiskToOthers(t *testing.T) {
 		}
 		replace()
 		open := o.begin(1)
+		view := NewCharge(s.engine.KeptBytes())
 		var limit uint64
 		for i := range uint64(100) {
 			if i == 8 {
@@ -59,9 +79,12 @@ func TestReadersOfBestEffortLeaveTheDiskToOthers(t *testing.T) {
 				s.mu.Unlock()
 			}
 			s.Begin(func() uint64 { return o.version })
-			o.firstPage(2 + i)
+			s.Renew(wire.Renewal{Reader: 2 + i, Version: o.version, BestEffort: bestEffort})
 			replace()
 			s.Renew(open)
+			if s.Charge(&view, s.engine.KeptBytes()) {
+				t.Fatalf("a view must end after %d s", i)
+			}
 		}
 		s.want(allRows(), open.Version, readable)
 		s.want(allRows(), o.version-40, wire.LossDiskLimit)

@@ -6,14 +6,14 @@
 //	window.go     the changes of the last seconds to all keys
 //	followed.go   the changes of the ranges that watches follow
 //	readers.go    the bases from which versions are read, and the readers that keep them
-//	besteffort.go the readers that give way to all others
+//	besteffort.go the readers that will probably not go on
+//	limits.go     who loses what at the limits of memory and disk
 //	rows.go       reads the rows at a version
 //	removals.go   remembers where rows were removed
 package changelog
 
 import (
 	"bytes"
-	"container/list"
 	"maps"
 	"slices"
 	"sync"
@@ -32,7 +32,7 @@ type Config struct {
 	Engine *engine.Engine
 	// Limit bounds the memory, in bytes.
 	Limit int64
-	// DiskLimit bounds the bytes of obsolete files that readers keep. 0: a quarter of the disk.
+	// DiskLimit bounds the bytes of obsolete files that readers and views keep. 0: a quarter of the disk.
 	DiskLimit uint64
 	// Linger is how long the changes of a range are kept after its last follower, for one that comes back.
 	Linger time.Duration
@@ -61,8 +61,8 @@ type Config struct {
 // base's own changes, or its version is at least the base's lost, or a later skip covers its key.
 // TestTheHistoryReturnsTheTruthOrNothing tests this.
 //
-// INVARIANT(budget): the Log takes at most its limit, and the window at most a quarter of it. At the limit, readers of best effort
-// give way, and then the larger of what followers and other readers keep. A page keeps its segments beyond that.
+// INVARIANT(budget): the Log takes at most its limit, and the window at most a quarter of it. The type account says who
+// gives way at the limit. A page keeps its segments beyond that.
 // TestTheHistoryStaysWithinItsMemory tests this.
 //
 // A store without writes and readers has no segment and no timer.
@@ -108,7 +108,7 @@ func New(cfg Config) *Log {
 	l := &Log{cfg: cfg, start: time.Now(), blockSize: int(min(maxBlockBytes, cfg.Limit/blocksPerLimit))}
 	l.mu.removed = newRemovals(cfg.Limit / windowsPerLimit)
 	l.mu.started, l.mu.arrived = l.mu.removed, l.mu.removed
-	l.mu.inFlight, l.mu.named = make(map[base.ShardID]skip), make(map[uint64]*list.Element)
+	l.mu.inFlight, l.mu.named = make(map[base.ShardID]skip), make(map[uint64]*reader)
 	l.mu.nextFrom = wire.NoChange
 	return l
 }
@@ -245,16 +245,12 @@ func (l *Log) unlock() {
 	for len(l.mu.segments) > 0 && (l.mu.closed || u.WindowBytes+l.mu.sharedBytes > windowLimit) {
 		l.retireLocked()
 	}
-	for l.mu.closed && (l.dropBestEffortLocked() || l.dropReaderLocked()) {
+	if l.mu.isSweepDue {
+		l.sweepBasesLocked(nil)
 	}
-	for u.WindowBytes+u.FollowedBytes+u.ReaderBytes > limit {
-		if l.dropBestEffortLocked() {
-			continue
-		}
-		dropped := u.ReaderBytes > u.FollowedBytes && l.dropReaderLocked() || l.dropFollowedLocked() || l.dropReaderLocked()
-		if !dropped {
-			break
-		}
+	for l.mu.closed && l.dropReadersLocked() {
+	}
+	for u.WindowBytes+u.FollowedBytes+u.ReaderBytes > limit && l.freeLocked() {
 	}
 	spareBytes := min(windowLimit-u.WindowBytes-l.mu.sharedBytes, limit-u.WindowBytes-u.FollowedBytes-u.ReaderBytes)
 	if len(l.mu.segments) == 0 {

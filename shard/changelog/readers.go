@@ -6,7 +6,6 @@ import (
 	"container/list"
 	"crypto/sha256"
 	"encoding/binary"
-	"math"
 	"slices"
 	"time"
 
@@ -48,9 +47,12 @@ type readers struct {
 	unused    []*engine.Pin // for unlock to release
 	files     uint64        // the last Engine.KeptBytes
 
-	named     map[uint64]*list.Element // of byRenewal, by wire.Renewal.Reader
-	byRenewal list.List                // of *reader; the one that was renewed longest ago first
-	keptUntil time.Duration            // the latest until of any base
+	isSweepDue   bool          // a base behind the window may have lost its last reader; unlock sweeps
+	freeingUntil time.Duration // until when the engine may be deleting the files of idle readers
+
+	named     map[uint64]*reader // by wire.Renewal.Reader
+	byRenewal list.List          // of *reader; the one that was renewed longest ago first
+	keptUntil time.Duration      // the latest until of any base
 
 	// skips and departures concern the bases before them, and stay as long as those. The oldest come first.
 	skips      []skip
@@ -70,8 +72,9 @@ type baseRows struct {
 	high    uint64   // Log.mu.high at the pin, so the rows show no higher version
 	removed removals // Log.mu.removed at the pin
 	from    uint64   // the lowest version for which the skips just before it make it the base of their spans
-	files   uint64   // the least Engine.KeptBytes that was seen since the pin
-	refs    int      // the Log itself, and each page
+	pinned  time.Duration
+	charge  Charge
+	refs    int // the Log itself, and each page
 
 	// The changes after the pin begin with record number at of in. Once that segment has left the window, in is nil. kept then has
 	// those of the dropped changes whose version is at most version, and lost is the lowest version of the others.
@@ -92,8 +95,23 @@ type baseRows struct {
 // reader is a reader with a name.
 type reader struct {
 	wire.Renewal
-	base         *baseRows // nil: a limit or an operator has ended it
-	began, until time.Duration
+	base           *baseRows // nil: a limit or an operator has ended it
+	began, renewed time.Duration
+	place          *list.Element // in byRenewal
+}
+
+// hasBase is false also between the end of the reader's base and its removal from the reader.
+func (r *reader) hasBase() bool { return r.base != nil && r.base.readers > 0 }
+
+// eachReaderLocked iterates over the readers in the order of byRenewal. The loop may remove the reader at hand.
+func (l *Log) eachReaderLocked(yield func(*reader) bool) {
+	for place := l.mu.byRenewal.Front(); place != nil; {
+		r := place.Value.(*reader)
+		place = place.Next()
+		if !yield(r) {
+			return
+		}
+	}
 }
 
 func (r *reader) size() int64 { return int64(readerOverhead + len(r.Owner)) }
@@ -149,12 +167,12 @@ func (l *Log) addBaseLocked(s *segment) {
 	}
 	b.rows = l.cfg.Engine.Pin(b.lasting)
 	if b.lasting && b.from != wire.NoChange { // until the next sweep has found out whether a reader needs it
-		b.rows.Hold(l.diskLimit())
+		b.rows.Hold(l.DiskLimit())
 	}
 	if b.lasting && !b.rows.Released() {
 		l.mu.files = l.cfg.Engine.KeptBytes()
 	}
-	b.files = l.mu.files
+	b.pinned, b.charge = l.now(), NewCharge(l.mu.files)
 	size := baseOverhead + b.removed.bytes()
 	if n := len(l.mu.bases); n > 0 && l.mu.bases[n-1].in != nil && l.mu.bases[n-1].removed.rebuilt == b.removed.rebuilt {
 		size -= l.mu.bases[n-1].removed.bytes()
@@ -264,8 +282,8 @@ func (l *Log) FormerReaders() (n int) {
 	for _, d := range l.mu.departures {
 		all.settled, all.before = max(all.settled, d.settled), d.before
 	}
-	for place := l.mu.byRenewal.Front(); place != nil; place = place.Next() {
-		if r := place.Value.(*reader); r.base != nil && r.base.number < all.before && r.Version <= all.settled {
+	for r := range l.eachReaderLocked {
+		if r.base != nil && r.base.number < all.before && r.Version <= all.settled {
 			n++
 		}
 	}
@@ -375,21 +393,20 @@ func (l *Log) Renew(renewal wire.Renewal) {
 		return
 	}
 	now := l.now()
-	r := &reader{Renewal: renewal, began: now, until: now + wire.ReaderKeeps}
-	if place := l.mu.named[renewal.Reader]; place != nil {
-		old := place.Value.(*reader)
+	r := &reader{Renewal: renewal, began: now, renewed: now}
+	if old := l.mu.named[renewal.Reader]; old != nil {
 		if old.Version == r.Version && !r.End {
-			old.until = r.until
-			l.mu.byRenewal.MoveToBack(place)
+			old.renewed = now
+			l.mu.byRenewal.MoveToBack(old.place)
 			return
 		}
 		r.began = old.began
-		defer l.removeReaderLocked(place) // last, because the reader may keep its base
+		defer l.removeReaderLocked(old) // last, because the reader may keep its base
 	}
 	if r.End || l.mu.closed {
 		return
 	}
-	l.mu.named[r.Reader] = l.mu.byRenewal.PushBack(r)
+	l.mu.named[r.Reader], r.place = r, l.mu.byRenewal.PushBack(r)
 	l.mu.usage.ReaderBytes += r.size()
 	l.prepareForReaderLocked()
 	// Only a reader of another one's version may need an older base. Overlapping scans of an idle shard all have the same version,
@@ -397,8 +414,12 @@ func (l *Log) Renew(renewal wire.Renewal) {
 	r.base = l.attachLocked(r.Version, func(b *baseRows) bool {
 		return r.Borrowed || b.inWindow() || now < max(b.until, b.bestEffort.resumable)
 	})
-	if r.base != nil {
-		r.base.readers++
+	if r.base == nil {
+		return
+	}
+	r.base.readers++
+	if r.Paged { // its first page had no name
+		r.began = min(r.began, r.base.pinned)
 	}
 }
 
@@ -415,14 +436,14 @@ func (l *Log) attachLocked(version uint64, eligible func(*baseRows) bool) *baseR
 	b := l.baseAmongLocked(version, eligible)
 	if b != nil {
 		b.least, b.version = min(b.least, version), max(b.version, version)
-		b.rows.Hold(l.diskLimit())
+		b.rows.Hold(l.DiskLimit())
 	}
 	return b
 }
 
-func (l *Log) removeReaderLocked(place *list.Element) {
-	r := l.mu.byRenewal.Remove(place).(*reader)
-	if l.mu.named[r.Reader] == place {
+func (l *Log) removeReaderLocked(r *reader) {
+	l.mu.byRenewal.Remove(r.place)
+	if l.mu.named[r.Reader] == r {
 		delete(l.mu.named, r.Reader)
 	}
 	l.mu.usage.ReaderBytes -= r.size()
@@ -437,7 +458,7 @@ func (l *Log) detachLocked(r *reader) {
 	r.base = nil
 	b.readers--
 	if b.readers == 0 && b.in == nil {
-		l.sweepBasesLocked(nil)
+		l.mu.isSweepDue = true
 	}
 }
 
@@ -445,6 +466,7 @@ func (l *Log) detachLocked(r *reader) {
 // segment that has just left the window, unless that is nil.
 func (l *Log) sweepBasesLocked(retired *segment) {
 	now := l.now()
+	l.mu.isSweepDue = false
 	// The spans of the readers are unknown. Those with a skip have their base after it, and the others have it before.
 	var wanted uint64 // the highest version of the readers of earlier bases
 	l.mu.bases = slices.DeleteFunc(l.mu.bases, func(b *baseRows) bool {
@@ -454,7 +476,7 @@ func (l *Log) sweepBasesLocked(retired *segment) {
 		}
 		if needed {
 			wanted = max(wanted, b.version)
-			b.rows.Hold(l.diskLimit())
+			b.rows.Hold(l.DiskLimit())
 		} else {
 			b.rows.Hold(0)
 		}
@@ -543,78 +565,12 @@ func (l *Log) releaseBaseLocked(b *baseRows) {
 	}
 }
 
-// dropReaderLocked frees memory at the cost of the reader whose time ends first. So readers that go on renewing outlast the
-// abandoned ones, and those that never had a name. It returns false if there is none.
-func (l *Log) dropReaderLocked() bool {
-	var victim *baseRows
-	for _, b := range l.mu.bases {
-		if b.in != nil {
-			break
-		}
-		if b.readers == 0 && b.until != 0 && (victim == nil || b.until < victim.until) {
-			victim = b
-		}
-	}
-	oldest := l.mu.byRenewal.Front()
-	switch {
-	case victim != nil && (oldest == nil || victim.until <= oldest.Value.(*reader).until):
-		l.endBaseLocked(victim, wire.LossMemory)
-		l.sweepBasesLocked(nil)
-	case oldest != nil:
-		version := oldest.Value.(*reader).Version
-		l.noteLossLocked(version, version, wire.LossMemory)
-		l.removeReaderLocked(oldest)
-	default:
-		return false
-	}
-	return true
-}
-
 // endBaseLocked ends the readers of a base, so that the next sweep drops it. The caller takes it from those that have a name.
 func (l *Log) endBaseLocked(b *baseRows, cause wire.Loss) {
 	if b.readers > 0 || l.now() < max(b.until, b.bestEffort.until) {
 		l.noteLossLocked(b.least, b.version, cause)
 	}
 	b.readers, b.until, b.bestEffort, b.from = 0, 0, bestEffort{}, wire.NoChange
-}
-
-// ageReadersLocked ends the readers that were not renewed in time, and those whose rows cost too much disk space.
-//
-// The engine knows only what all pins keep together. A pin cannot keep a file that was obsolete before it, so it is charged with
-// what that sum has grown by since.
-func (l *Log) ageReadersLocked(files uint64, diskLow bool) {
-	now := l.now()
-	for oldest := l.mu.byRenewal.Front(); oldest != nil && oldest.Value.(*reader).until <= now; oldest = l.mu.byRenewal.Front() {
-		l.removeReaderLocked(oldest)
-	}
-	l.mu.files = files
-	limit := l.diskLimit()
-	crowded := false // the pins of best effort must go before the others reach the limit, because those are charged for them
-	for _, b := range l.mu.bases {
-		b.files = min(b.files, files)
-		crowded = crowded || files-b.files > limit/2
-		switch {
-		case b.rows.Released():
-			l.endBaseLocked(b, b.cause())
-		case b.in != nil:
-		case diskLow && files > b.files:
-			l.endBaseLocked(b, wire.LossDiskLow)
-		case files-b.files > limit:
-			l.endBaseLocked(b, wire.LossDiskLimit)
-		case crowded:
-			l.endBestEffortLocked(b, wire.LossDiskLimit)
-		}
-	}
-	for place := l.mu.byRenewal.Front(); place != nil; place = place.Next() {
-		if r := place.Value.(*reader); r.base != nil && r.base.readers == 0 {
-			r.base = nil
-		}
-	}
-	l.sweepBasesLocked(nil)
-}
-
-func (l *Log) diskLimit() uint64 {
-	return cmp.Or(l.cfg.DiskLimit, l.cfg.Engine.DiskCapacity()/4, math.MaxUint64)
 }
 
 // cause says why the engine has released the pin.
@@ -674,7 +630,7 @@ type Reader struct {
 	ID      uint64
 	Owner   string
 	Version uint64
-	// Age is the time since its first renewal at this node.
+	// Age is the time since its first renewal at this node, or about that since the first page of a paged scan.
 	Age time.Duration
 	// KeptBytes is an upper bound on the memory and the obsolete files that it keeps. Readers may share both.
 	KeptBytes uint64
@@ -694,9 +650,9 @@ func (l *Log) Readers(n int) []Reader {
 	files := l.cfg.Engine.KeptBytes()
 	l.mu.Lock()
 	all := make([]listed, 0, l.mu.byRenewal.Len())
-	for place := l.mu.byRenewal.Front(); place != nil; place = place.Next() {
-		if r := place.Value.(*reader); r.base != nil {
-			all = append(all, listed{r, uint64(r.base.bytes) + files - min(r.base.files, files)})
+	for r := range l.eachReaderLocked {
+		if r.base != nil {
+			all = append(all, listed{r, uint64(r.base.bytes) + r.base.charge.at(files)})
 		}
 	}
 	l.mu.Unlock()
@@ -713,8 +669,8 @@ func (l *Log) Readers(n int) []Reader {
 func (l *Log) End(id uint64) {
 	l.mu.Lock()
 	defer l.unlock()
-	for place := l.mu.byRenewal.Front(); place != nil; place = place.Next() {
-		if r := place.Value.(*reader); r.base != nil && r.id() == id {
+	for r := range l.eachReaderLocked {
+		if r.base != nil && r.id() == id {
 			l.noteLossLocked(r.Version, r.Version, wire.LossClosed)
 			l.detachLocked(r)
 		}

@@ -89,6 +89,51 @@ func TestAbandonedReadersDisplaceNoOpenOne(t *testing.T) {
 	})
 }
 
+// The abandoned readers fill the memory several times during each pause of the others.
+func TestAbandonedReadersEndNoReaderThatPauses(t *testing.T) {
+	for name, c := range map[string]struct {
+		paged, abandonedPaged bool
+		owner                 string
+		steady                bool // its pauses grow slowly; otherwise the first is a long one
+	}{
+		"a scan among tokens":              {paged: true, owner: "ada"},
+		"a scan among scans":               {paged: true, abandonedPaged: true, owner: "ada", steady: true},
+		"a token among those of its owner": {owner: "ada", steady: true},
+		"a token of another owner":         {owner: "tom"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withStore(t, 256<<10, func(s *testStore) {
+				o := &overwriter{testStore: s}
+				o.run(time.Second)
+				open := wire.Renewal{Reader: 1, Version: o.Begin(func() uint64 { return o.version }), Owner: c.owner, Paged: c.paged}
+				s.Renew(open)
+				for i := 0; c.steady && i < 15; i++ {
+					o.run(time.Second)
+					s.Renew(open)
+				}
+				first := o.version + 1
+				for i := range uint64(2500) {
+					o.run(10 * time.Millisecond)
+					s.Renew(wire.Renewal{Reader: 2 + i, Version: o.Begin(func() uint64 { return o.version }), Owner: "ada", Paged: c.abandonedPaged})
+				}
+				s.want(allRows(), open.Version, readable)
+				s.want(allRows(), first+10, wire.LossMemory)
+			})
+		})
+	}
+}
+
+func TestAPinIsStillChargedAfterAnOlderOneHasEnded(t *testing.T) {
+	withStore(t, 256<<10, func(s *testStore) {
+		c := NewCharge(100)
+		for _, step := range []struct{ total, want uint64 }{{150, 50}, {50, 50}, {20, 20}, {30, 30}} {
+			if s.Charge(&c, step.total); c.Bytes != step.want {
+				t.Errorf("of %d bytes, the pin is charged with %d, want %d", step.total, c.Bytes, step.want)
+			}
+		}
+	})
+}
+
 // The version of a scan of one shard is that of the shard's last write.
 func TestOverlappingReadersOfAnIdleShardKeepNoOldBase(t *testing.T) {
 	withStore(t, 256<<10, func(s *testStore) {

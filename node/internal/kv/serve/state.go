@@ -136,12 +136,12 @@ func (s *readState) keep(ctx context.Context, m *Member, r wire.Renewal) {
 
 func (k *kvService) keepIfDue(ctx context.Context, m *Member, s *readState) {
 	if s.keeper != keptByCaller && k.s.renewals.due(s.reader, k.s.cfg.Clock.Boot()) {
-		s.keep(ctx, m, wire.Renewal{})
+		s.keep(ctx, m, wire.Renewal{Paged: s.keeper == keptByPages})
 	}
 }
 
 // tokenAfterPage returns the token for the response to a Scan or MultiGet, or nil. Most first pages are never continued, and a last page
-// is repeated only if its response is lost. So neither keeps its state at the cost of other readers.
+// is repeated only if its response is lost. So neither gets a record of its own on the nodes.
 func (k *kvService) tokenAfterPage(ctx context.Context, m *Member, s *readState, more bool) []byte {
 	switch {
 	case !more && s.reader != 0 && s.keeper == keptByPages:

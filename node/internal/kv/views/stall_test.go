@@ -17,8 +17,9 @@ func TestAViewOutlastsAFreezeButNotRepeatedOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const id = "000000000000000a"
 		clock := testcluster.New(1, engine.NewMemFS).Add("node").Clock
+		e := openEngine(t, engine.NewMemFS())
 		s := New(Config{
-			Engine: openEngine(t, engine.NewMemFS()), Clock: clock,
+			Engine: e, Store: storeWithLimit(e, 0), Clock: clock,
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		})
 		go s.table.run(t.Context()) // the bubble waits for it

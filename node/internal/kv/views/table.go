@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -20,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/shard/changelog"
 )
 
 const (
@@ -59,7 +59,7 @@ type entry struct {
 	followers       *followerCopy     // nil: data has all shards of the node's copy
 	principal       string            // whose share the copy counts against; "": nobody's
 	opened, expires time.Duration
-	kept            uint64 // bytes, see sweep
+	kept            changelog.Charge
 	freeBefore      uint64 // bytes of the disk when the copy was made
 }
 
@@ -82,7 +82,6 @@ type table struct {
 	metrics *metrics
 	wake    chan struct{} // capacity 1: there is something to sweep
 	freed   atomic.Bool   // a copy that kept files has ended
-	kept    uint64        // by the engine at the last sweep
 
 	mu struct {
 		sync.Mutex
@@ -165,7 +164,8 @@ func (t *table) addCopyLocked(id, principal string, data *engine.MultiView) erro
 	}
 	now := t.cfg.Clock.Boot()
 	_, free, _, _ := t.cfg.Engine.Space()
-	t.mu.entries[id] = &entry{data: data, principal: principal, opened: now, expires: now + unpublishedTTL, freeBefore: free}
+	kept := changelog.NewCharge(t.cfg.Engine.KeptBytes())
+	t.mu.entries[id] = &entry{data: data, principal: principal, opened: now, expires: now + unpublishedTTL, kept: kept, freeBefore: free}
 	t.mu.copies++
 	t.metrics.open.Inc()
 	ctxutil.Poke(t.wake)
@@ -252,9 +252,9 @@ func (t *table) end(id string, why ending) {
 	t.metrics.open.Dec()
 	t.metrics.ended.WithLabelValues(why.reason).Inc()
 	if e.plan != nil && (why.reason == reasonExpired || why.reason == reasonEvicted) {
-		t.cfg.Logger.Warn("view freed before its reader closed it", "view", id, "owner", e.plan.Owner, "why", why.text, "kept_bytes", e.kept)
+		t.cfg.Logger.Warn("view freed before its reader closed it", "view", id, "owner", e.plan.Owner, "why", why.text, "kept_bytes", e.kept.Bytes)
 	}
-	if e.kept > 0 {
+	if e.kept.Bytes > 0 {
 		t.freed.Store(true)
 		ctxutil.Poke(t.wake)
 	}
@@ -267,7 +267,7 @@ func (t *table) list() (out []*pb.ViewInfo) {
 		if e.plan != nil && e.data != nil {
 			out = append(out, &pb.ViewInfo{
 				ViewId: id, Owner: e.plan.Owner, AgeMs: uint64((t.cfg.Clock.Boot() - e.opened).Milliseconds()),
-				Ranges: rangesOf(e.plan.spans), Shards: e.plan.size(), KeptBytes: map[uint64]uint64{uint64(t.cfg.Node): e.kept},
+				Ranges: rangesOf(e.plan.spans), Shards: e.plan.size(), KeptBytes: map[uint64]uint64{uint64(t.cfg.Node): e.kept.Bytes},
 			})
 		}
 	}
@@ -276,7 +276,6 @@ func (t *table) list() (out []*pb.ViewInfo) {
 
 func (t *table) run(ctx context.Context) {
 	for ctxutil.Await(ctx, t.wake) {
-		t.kept = t.cfg.Engine.KeptBytes()
 		last := t.cfg.Clock.Boot()
 		for more := true; more && ctxutil.Sleep(ctx, sweepEvery); {
 			now := t.cfg.Clock.Boot()
@@ -301,14 +300,10 @@ func (t *table) postpone(now, stall time.Duration) {
 }
 
 // sweep ends the views that have expired or keep too much, and reports whether there were any views.
-//
-// The engine knows only what all views keep together. A view cannot keep a file that was obsolete before it was opened, so
-// it is charged with what that sum has grown by since.
 func (t *table) sweep() bool {
 	now, kept, short := t.cfg.Clock.Boot(), t.cfg.Engine.KeptBytes(), t.diskShort()
-	grown := kept - min(kept, t.kept)
-	t.kept = kept
-	limit := cmp.Or(t.cfg.MaxKeptBytes, t.cfg.Engine.DiskCapacity()/4, math.MaxUint64)
+	history := t.cfg.Store.History()
+	limit := history.DiskLimit()
 	over := make(map[string]ending)
 	_, free, low, _ := t.cfg.Engine.Space()
 	var most uint64
@@ -316,18 +311,16 @@ func (t *table) sweep() bool {
 	t.mu.Lock()
 	some := len(t.mu.entries) > 0
 	for id, e := range t.mu.entries {
-		if e.data != nil {
-			e.kept = min(e.kept+grown, kept)
-		}
+		keepsTooMuch := e.data != nil && history.Charge(&e.kept, kept)
 		switch {
 		case now >= e.expires:
 			over[id] = ending{reasonExpired, "its reader did not renew it in time"}
 		case e.data != nil && short:
 			over[id] = ending{reasonEvicted, "the disk ran low on space"}
-		case e.kept > limit:
-			over[id] = ending{reasonEvicted, fmt.Sprintf("it kept %d bytes on disk, and view-disk-limit allows %d", e.kept, limit)}
+		case keepsTooMuch:
+			over[id] = ending{reasonEvicted, fmt.Sprintf("it kept %d bytes on disk, and view-disk-limit allows %d", e.kept.Bytes, limit)}
 		default:
-			most = max(most, e.kept)
+			most = max(most, e.kept.Bytes)
 			if e.data != nil && e.principal == "" { // as for every backup
 				backupCost = max(backupCost, e.nearnessToEviction(limit, free, low))
 			}
@@ -352,8 +345,8 @@ func (t *table) sweep() bool {
 // The room shrinks by more than the copy keeps. The engine sweeps no garbage while a view is open, so overwritten values stay in files
 // that are still in use.
 func (e *entry) nearnessToEviction(limit, free, low uint64) float64 {
-	taken, left := max(e.kept, e.freeBefore-min(free, e.freeBefore)), free-min(low, free)
-	return max(float64(e.kept)/float64(limit), float64(taken)/max(float64(taken)+float64(left), 1))
+	taken, left := max(e.kept.Bytes, e.freeBefore-min(free, e.freeBefore)), free-min(low, free)
+	return max(min(float64(e.kept.Bytes)/float64(limit), 1), float64(taken)/max(float64(taken)+float64(left), 1))
 }
 
 // close frees all copies, once nothing adds or reads any.

@@ -15,12 +15,25 @@ import (
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/shard/changelog"
 )
 
 type manualClock struct{ now time.Duration }
 
 func (c *manualClock) Boot() time.Duration { return c.now }
 func (c *manualClock) Wall() time.Time     { return time.Unix(0, 0).Add(c.now) }
+
+// historyOnly is a store without replicas.
+type historyOnly struct {
+	viewedStore
+	log *changelog.Log
+}
+
+func (s historyOnly) History() *changelog.Log { return s.log }
+
+func storeWithLimit(e *engine.Engine, diskLimit uint64) viewedStore {
+	return historyOnly{log: changelog.New(changelog.Config{Engine: e, DiskLimit: diskLimit})}
+}
 
 func says(t *testing.T, err error, want string) {
 	t.Helper()
@@ -33,7 +46,7 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 	const a, b, c, d = "000000000000000a", "000000000000000b", "000000000000000c", "000000000000000d"
 	fs, clock := engine.NewMemFS(), &manualClock{}
 	e := openEngine(t, fs)
-	s := New(Config{Engine: e, Clock: clock, MaxViews: 2, MaxKeptBytes: 1, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
+	s := New(Config{Engine: e, Clock: clock, MaxViews: 2, Store: storeWithLimit(e, 1), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	defer s.table.close()
 	open := func(id string) error {
 		data := must(e.OpenMultiView([]*base.Descriptor{shardOver("", "").desc}))
@@ -99,7 +112,7 @@ func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
 		return e.KeptBytes() > 0
 	})
 	shareWithin := func(limit uint64) float64 {
-		s.cfg.MaxKeptBytes = limit
+		s.cfg.Store = storeWithLimit(e, limit)
 		s.table.sweep()
 		return g.Share(governor.Backup)
 	}

@@ -52,7 +52,7 @@ type viewedStore interface {
 	Status(id base.ShardID) (shard.Status, bool)
 }
 
-// Config says for which node views are served. All fields but Scans, MaxKeptBytes and Governor are required.
+// Config says for which node views are served. All fields but Scans and Governor are required.
 type Config struct {
 	Node   base.StoreID
 	Store  viewedStore
@@ -66,8 +66,6 @@ type Config struct {
 
 	// MaxViews bounds the copies on this node.
 	MaxViews int
-	// MaxKeptBytes bounds the obsolete files that they keep. 0: a quarter of the disk.
-	MaxKeptBytes uint64
 	// Governor hears how much of the disk the waiting of a backup has cost.
 	Governor *governor.Governor
 
