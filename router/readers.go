@@ -82,6 +82,17 @@ func (r *Router) renew(nodes []base.StoreID, borrowed bool, version func() uint6
 	return k
 }
 
+// keepFirstPage has the nodes keep a State that has just been found, until stop is called and for a while after. Its first page may
+// wait long in the queue of a busy node, and the caller renews the State only once it has that page.
+func (r *Router) keepFirstPage(ctx context.Context, s *State) (stop func()) {
+	version := s.Version
+	k := r.renew(r.KeepersOf(ctx, wire.Spans{s.Span}), false, func() uint64 { return version })
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.mu.last.BestEffort = true
+	return k.stop
+}
+
 func (k *renewer) send() {
 	version := k.version()
 	k.mu.Lock()

@@ -108,6 +108,7 @@ func (r *Router) ScanOneState(ctx context.Context, lo, hi []byte, o ScanOptions)
 			yield(wire.Row{}, err)
 			return
 		}
+		isFirstPage := o.State != nil && o.State.Version == 0
 		if o.State != nil {
 			*o.State = state
 		}
@@ -120,6 +121,8 @@ func (r *Router) ScanOneState(ctx context.Context, lo, hi []byte, o ScanOptions)
 		if o.State == nil {
 			o.past.open(r.nodesOf(ctx, wire.Spans{span}))
 			defer o.past.Close()
+		} else if isFirstPage {
+			defer r.keepFirstPage(ctx, &state)()
 		}
 		if first.at != nil && o.Reverse {
 			rest.End = first.at
@@ -160,6 +163,7 @@ func (r *Router) openScan(ctx context.Context, span wire.Span, o ScanOptions) (p
 		return page{}, state, err
 	}
 
+	defer r.keepFirstPage(ctx, &state)()
 	o.past, o.due, o.Cutoff = r.pastOf(&state), state.Due, nil
 	c := newCursor(r, span.Start, span.End, o)
 	c.tentative = true
