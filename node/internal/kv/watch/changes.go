@@ -286,14 +286,14 @@ func (f *feeder) sendFiles(ctx context.Context, files []backup.FeedFile) error {
 }
 
 // sendSome is the steps Read and Send for as many files as its share of the memory holds. The share is a quarter of what is free in
-// the first half of the pool, so slow consumers leave memory for watches.
+// the pool, so slow consumers leave memory for watches that catch up.
 // A file whose events exceed it is read again for the rest.
 func (f *feeder) sendSome(ctx context.Context, files []backup.FeedFile) (worked time.Duration, _ error) {
-	pool := f.s.forClients
-	r := f.s.newRoom(pool, f.caller.Principal)
+	pool := f.s.forCatchUp
+	r := f.s.newRoom(pool, f.caller.Principal, f.out.address)
 	defer r.release()
 	var batch []*builder
-	need, share := 0, max(int(pool.Limit()/2-pool.Used())/4, leastShare)
+	need, share := 0, max(int(pool.Limit()-pool.Used())/4, leastShare)
 	for _, file := range files {
 		b := &builder{room: r, most: min(2*file.Bytes+lastBlock, share)} // half of a block may stay empty
 		if len(batch) > 0 && need+b.most+file.Buffers > share {

@@ -75,9 +75,9 @@ func (s *Service) closeRangeLocked(r *watchedRange) {
 // The joining follower notes the main follower's positions, the meeting point, and collects its batches from then on. When it has
 // passed the meeting point itself, its watcher takes those batches, without the changes up to skip that it has got already.
 //
-// A follower reads on as soon as one watcher has been sent the last batch, so it keeps the pace of the fastest. A watcher that lags
-// by more than maxQueued loses its queue, and gets a follower of its own again. Nobody else waits for it, and it costs no more
-// memory than when it began.
+// A follower reads on as soon as one watcher has been sent the last batch and one can take more, so it keeps the pace of the fastest.
+// A watcher that lags by more than maxQueued loses its queue, and gets a follower of its own again. Nobody else waits for it, and that
+// follower reads nothing until the watcher goes on.
 //
 // Each principal pays for a batch as long as its own watchers hold it, and the first watcher's principal pays for reading it. If one
 // has no memory, its watchers and the others part, so that nobody waits for the memory of another.
@@ -88,18 +88,19 @@ type follower struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 
-	watchers  []*watcher
-	pieces    feed.Map[piece]
-	links     map[base.StoreID]context.CancelFunc
-	behind    map[base.StoreID]bool // the node's last response has left changes unread
-	lookingUp bool
-	starving  atomic.Int32  // links that wait for memory
-	last      *batch        // nil once it has been sent
-	turn      chan struct{} // closed then; nil if no link waits
-	marked    time.Time
-	moved     bool // there is news for a mark
-	markTimer *time.Timer
-	message   message // the last one that a watcher has encoded
+	watchers    []*watcher
+	pieces      feed.Map[piece]
+	links       map[base.StoreID]context.CancelFunc
+	behind      map[base.StoreID]bool // the node's last response has left changes unread
+	lookingUp   bool
+	starving    atomic.Int32  // links that wait for memory
+	last        *batch        // nil once it has been sent
+	pausedSince time.Time     // when it began to wait for its watchers; zero: it may read
+	turn        chan struct{} // closed when it may read again; nil if no link waits
+	marked      time.Time
+	moved       bool // there is news for a mark
+	markTimer   *time.Timer
+	message     message // the last one that a watcher has encoded
 
 	joiners []*follower
 	joins   *follower // whose joiner this one is, or nil
@@ -167,8 +168,8 @@ func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.FollowCh
 	silent := time.AfterFunc(heartbeat+linkTimeout, func() { fail(context.DeadlineExceeded) })
 	silent.Stop()
 	next := f.s.connect(ctx, node, f.r.history, req)
-	for need := 0; f.awaitTurn(ctx); {
-		r := f.reserve(ctx, need)
+	for need, pool := 0, f.s.forCatchUp; f.awaitTurn(ctx); {
+		r := f.reserve(ctx, pool, need)
 		if r == nil {
 			return
 		}
@@ -177,6 +178,9 @@ func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.FollowCh
 		silent.Stop()
 		if err == nil {
 			need = p.need
+			if !p.resp.More {
+				pool = f.s.forCurrent
+			}
 			f.locked(ctx, func() {
 				f.behind[node] = p.resp.More
 				f.takeLocked(p)
@@ -189,13 +193,22 @@ func (f *follower) read(ctx context.Context, node base.StoreID, req *pb.FollowCh
 }
 
 // reserve returns a room for the next response. It returns nil if ctx has ended, or if it has ended the follower for lack of memory.
-func (f *follower) reserve(ctx context.Context, bytes int) (r *room) {
-	f.locked(ctx, func() { r = f.s.newRoom(f.s.forClients, f.watchers[0].caller.Principal) })
+func (f *follower) reserve(ctx context.Context, pool *pool, bytes int) (r *room) {
+	var address string
+	f.locked(ctx, func() {
+		address = f.watchers[0].session.out.address
+		if slices.ContainsFunc(f.watchers, func(w *watcher) bool { return w.session.out.address != address }) {
+			address = ""
+		}
+		r = f.s.newRoom(pool, f.watchers[0].caller.Principal, address)
+	})
 	if r == nil || r.fit(bytes) {
 		return r
 	}
 	f.starving.Add(1) // so that nobody joins
 	defer f.starving.Add(-1)
+	pool.addWaiters(address, 1)
+	defer pool.addWaiters(address, -1)
 	f.locked(ctx, func() { f.keepOnlyLocked(r.principal) })
 	if r.wait(ctx, bytes, stallAfter) {
 		return r
@@ -227,10 +240,10 @@ func (f *follower) locked(ctx context.Context, do func()) {
 	}
 }
 
-// awaitTurn waits until a watcher has been sent the last batch. It returns false if ctx has ended.
+// awaitTurn waits until the follower may read. It returns false if ctx has ended.
 func (f *follower) awaitTurn(ctx context.Context) bool {
 	f.r.mu.Lock()
-	if f.last != nil && f.turn == nil {
+	if !f.pausedSince.IsZero() && f.turn == nil {
 		f.turn = make(chan struct{})
 	}
 	turn := f.turn
@@ -238,12 +251,19 @@ func (f *follower) awaitTurn(ctx context.Context) bool {
 	return (turn == nil || ctxutil.Await(ctx, turn)) && ctx.Err() == nil
 }
 
+// offerLocked reads on if the last batch has been sent, and a watcher can take another.
+func (f *follower) offerLocked() {
+	if f.last == nil && !f.pausedSince.IsZero() && slices.ContainsFunc(f.watchers, func(w *watcher) bool { return !w.isFull }) {
+		f.readOnLocked()
+	}
+}
+
 // readOnLocked ends the wait of the links.
 func (f *follower) readOnLocked() {
 	if f.turn != nil {
 		close(f.turn)
 	}
-	f.last, f.turn = nil, nil
+	f.last, f.turn, f.pausedSince = nil, nil, time.Time{}
 }
 
 // failureLocked returns a response which says that all keys of a node are unavailable.
@@ -342,7 +362,7 @@ func (f *follower) publishLocked(b *batch) {
 	if len(b.progress) == 0 && b.mark == nil {
 		return
 	}
-	b.follower, b.published, f.last, f.message = f, time.Now(), b, message{}
+	b.follower, f.pausedSince, f.last, f.message = f, time.Now(), b, message{}
 	b.mayHide = f.r.span.MeetsKeyspaceRoot() && slices.ContainsFunc(b.parts, namesKeyspace)
 	b.pack(f.s.cfg.Cluster, f.origin)
 	// A queue that lags may grow only by batches that the pool counts. The room must not change once a watcher has it.
@@ -409,7 +429,7 @@ func (f *follower) hasPassedLocked(positions feed.Map[feed.Position]) bool {
 
 // lagsLocked reports whether the follower has changes left to read, or waits for blocked watchers. Its marks do not show that.
 func (f *follower) lagsLocked() bool {
-	isBlocked := f.last != nil && time.Since(f.last.published) > markEvery
+	isBlocked := !f.pausedSince.IsZero() && time.Since(f.pausedSince) > markEvery
 	return isBlocked || slices.Contains(slices.Collect(maps.Values(f.behind)), true)
 }
 

@@ -122,7 +122,7 @@ func (s *Service) serveTail(ctx context.Context, stream pb.WatchPeerService_Foll
 	defer history.Close()
 	t := s.newTail(history, req)
 	for refused := 0; err == nil; req, err = stream.Recv() {
-		r := s.newRoom(s.forNodes, "")
+		r := s.newRoom(s.forNodes, "", "")
 		p, err := t.nextForNode(ctx, r, refused, req.MaxBytes, req.WaitMs > 0)
 		if err == nil {
 			refused = p.refused

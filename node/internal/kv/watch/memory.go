@@ -1,13 +1,15 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"math"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
-	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/budget"
@@ -15,6 +17,15 @@ import (
 
 // A tail reserves memory before it builds or shares events, and stops early if the budget is used up. A follower that got no memory
 // waits for its turn, and holds nothing meanwhile. The memory stays reserved until gRPC has sent the events to the last watcher.
+//
+// So a watcher that stops reading keeps some memory, and only the end of its connection frees what gRPC has accepted. Four rules keep
+// that from delaying other watchers:
+//
+//   - A follower reads nothing while none of its watchers can take it.
+//   - Followers that are catching up, and feeds, have a pool of their own. Their responses are the large ones.
+//   - Each principal has a share of a pool. Without a principal, each connection has one.
+//   - If a watcher of another connection waits all the same, a reader that has taken nothing for a heartbeat loses its stream, and
+//     its connection if that is silent too. It resumes from its cursor.
 
 const (
 	// smallResponse needs no reservation, so that slow readers of large ranges do not hold up those of a lock.
@@ -23,18 +34,44 @@ const (
 	roomStep = 16 << 10
 )
 
+// pool is memory for responses, and knows whose followers wait for it.
+type pool struct {
+	*budget.Pool
+	mu      sync.Mutex
+	waiting map[string]int // by the address of the watchers; "" stands for several
+}
+
+func newPool(bytes int64) *pool {
+	return &pool{Pool: budget.New(bytes, smallResponse), waiting: map[string]int{}}
+}
+
+func (p *pool) addWaiters(address string, n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.waiting[address] += n; p.waiting[address] == 0 {
+		delete(p.waiting, address)
+	}
+}
+
+// othersWait reports whether a follower waits for the watchers of another connection.
+func (p *pool) othersWait(address string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.waiting) > min(p.waiting[address], 1)
+}
+
 // room is the memory of one response. Its size is fixed once it has a second user. Each user calls release in the end.
 type room struct {
 	s         *Service
-	pool      *budget.Pool
+	pool      *pool
 	principal string
 	memory    budget.Reservation
 	users     atomic.Int32 // the owner, the queues of watchers, and the messages that gRPC holds
 }
 
-// newRoom returns a room for a small response.
-func (s *Service) newRoom(pool *budget.Pool, principal string) *room {
-	r := &room{s: s, pool: pool, principal: principal, memory: pool.Account(principal).Reservation()}
+// newRoom returns a room for a small response. address is that of its only connection, or "".
+func (s *Service) newRoom(pool *pool, principal, address string) *room {
+	r := &room{s: s, pool: pool, principal: principal, memory: pool.Account(cmp.Or(principal, address)).Reservation()}
 	r.users.Store(1)
 	return r
 }
@@ -90,7 +127,7 @@ func (c *copies) get(principal string) (*room, bool) {
 	}
 	r, known := c.made[principal]
 	if !known {
-		if r = c.of.s.newRoom(c.of.pool, principal); !r.memory.Resize(c.of.memory.Size()) {
+		if r = c.of.s.newRoom(c.of.pool, principal, ""); !r.memory.Resize(c.of.memory.Size()) {
 			r = nil
 		}
 		if c.made == nil {
@@ -110,8 +147,8 @@ func (c *copies) release() {
 // loan keeps the rooms of a message that goes to gRPC. The zero value is the loan of a small message.
 type loan struct{ hold *budget.Hold }
 
-// lend keeps some rooms of one pool for a message to the caller of ctx.
-func lend(ctx context.Context, rooms ...*room) loan {
+// lend keeps some rooms for a message to an address.
+func lend(to string, rooms ...*room) loan {
 	var held []*room
 	for _, r := range rooms {
 		if r.isReserved() {
@@ -122,11 +159,18 @@ func lend(ctx context.Context, rooms ...*room) loan {
 	if len(held) == 0 {
 		return loan{}
 	}
-	s, to := held[0].s, ""
-	if p, ok := grpcpeer.FromContext(ctx); ok {
-		to = p.Addr.String()
+	reader := budget.Reader{Timeout: sendTimeout}
+	reader.Short = func() bool { return slices.ContainsFunc(held, func(r *room) bool { return r.pool.Waiting() }) }
+	reader.Gone = func(evict bool) bool {
+		switch s := held[0].s; {
+		case s.cfg.Gone(to, math.MaxInt64):
+			return true
+		case evict:
+			return s.evict(to, 0)
+		default:
+			return slices.ContainsFunc(held, func(r *room) bool { return r.pool.othersWait(to) }) && s.evict(to, heartbeat)
+		}
 	}
-	reader := budget.Reader{Timeout: sendTimeout, Short: held[0].pool.Waiting, Gone: func(evict bool) bool { return s.readerGone(to, evict) }}
 	return loan{budget.HoldUntilRead(reader, func() {
 		for _, r := range held {
 			r.release()
@@ -148,14 +192,13 @@ func (l loan) end() {
 	}
 }
 
-// readerGone implements budget.Reader.Gone for the connection from an address.
-func (s *Service) readerGone(address string, evict bool) bool {
-	closed := s.cfg.Gone(address, math.MaxInt64)
-	if closed || !evict {
-		return closed
+// evict closes the connection from an address if nothing could be sent on it for so long, and reports whether it is closed.
+func (s *Service) evict(address string, still time.Duration) bool {
+	closed := s.cfg.Gone(address, still)
+	if closed {
+		s.cfg.Logger.Warn("closed the connection of a watcher that stopped reading, because other watchers need its memory", "address", address)
 	}
-	s.cfg.Logger.Warn("closed the connection of a watcher that stopped reading, because other watchers need its memory", "address", address)
-	return s.cfg.Gone(address, 0)
+	return closed
 }
 
 func (s *Service) noMemory() error {

@@ -12,7 +12,6 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/test/seeds"
 	"github.com/shardd/shardd/internal/wire"
@@ -22,8 +21,8 @@ import (
 // testRooms returns a function that creates rooms in one new pool.
 func testRooms(t *testing.T, limit int64, gone func(string, time.Duration) bool) func() *room {
 	s := &Service{cfg: Config{Gone: gone, Logger: slog.New(slog.DiscardHandler)}, memoryWaits: prometheus.NewCounter(prometheus.CounterOpts{})}
-	pool := budget.New(limit, smallResponse)
-	return func() *room { return s.newRoom(pool, "") }
+	pool := newPool(limit)
+	return func() *room { return s.newRoom(pool, "", "") }
 }
 
 // chunkOf returns what a history of [b, y) makes of the events of a shard that reaches beyond it.
@@ -95,7 +94,7 @@ func TestUnreadResponsesMakeWayForThoseThatWait(t *testing.T) {
 		newRoom := testRooms(t, limit, func(_ string, still time.Duration) bool { return still == 0 })
 		unread, next := newRoom(), newRoom()
 		unread.wait(t.Context(), 2*limit, stallAfter) // more than there is: it has to be alone
-		loan := lend(t.Context(), unread)
+		loan := lend("", unread)
 		time.Sleep(sendTimeout * 2 / 3)
 		loan.sent()
 		unread.release()

@@ -26,11 +26,28 @@ const (
 // outlet is the stream of some watches or a feed.
 type outlet struct {
 	stream  grpc.ServerStream
+	address string        // of the reader; set by runStream
 	allowed func() error  // see Caller; nil if the watches differ in it
-	tooSlow *time.Timer   // ends the stream
+	tooSlow *time.Timer   // ends the stream; see slowness
 	blocked time.Duration // in all sends so far
 
 	sending atomic.Pointer[time.Time] // since when; nil: it is not
+	holds   atomic.Pointer[pool]      // of the response that a stream with one watch is sending; nil: that needs no memory
+}
+
+// slowness returns the error with which a blocked send ends the stream, or else arranges for another check.
+func (o *outlet) slowness() error {
+	since, pool := o.sending.Load(), o.holds.Load()
+	switch {
+	case since == nil:
+	case time.Since(*since) >= sendTimeout:
+		return errTooSlow
+	case time.Since(*since) >= heartbeat && pool != nil && pool.othersWait(o.address):
+		return errInTheWay
+	default:
+		o.tooSlow.Reset(heartbeat / 2)
+	}
+	return nil
 }
 
 func (o *outlet) send(resp any) (err error) {
@@ -40,7 +57,7 @@ func (o *outlet) send(resp any) (err error) {
 	if err == nil {
 		began := time.Now()
 		o.sending.Store(&began)
-		o.tooSlow.Reset(sendTimeout)
+		o.tooSlow.Reset(heartbeat)
 		err = o.stream.SendMsg(resp)
 		o.tooSlow.Stop()
 		o.sending.Store(nil)
@@ -57,7 +74,7 @@ func (o *outlet) isBlocked() bool {
 
 // sendHeld sends a message that calls gone when gRPC is done with it, and keeps its rooms until then.
 func (o *outlet) sendHeld(message func(gone func()) any, rooms ...*room) error {
-	loan := lend(o.stream.Context(), rooms...)
+	loan := lend(o.address, rooms...)
 	err := o.send(message(loan.end))
 	// If the client cancels the stream during the send, gRPC may accept the message and then drop it without releasing it.
 	if err != nil || o.stream.Context().Err() != nil {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -27,7 +28,10 @@ const (
 	stateBlocked   = "blocked"
 )
 
-var errTooSlow = status.Errorf(codes.Unavailable, "the watcher has read nothing for %s: resume from the last cursor", sendTimeout)
+var (
+	errTooSlow  = status.Errorf(codes.Unavailable, "the watcher has read nothing for %s: resume from the last cursor", sendTimeout)
+	errInTheWay = status.Error(codes.Unavailable, "the watcher has stopped reading, and others need its memory: resume from the last cursor")
+)
 
 // Caller is who watches.
 type Caller struct {
@@ -60,7 +64,14 @@ type listed interface{ info() *pb.WatchInfo }
 func (s *Service) runStream(out *outlet, serve func(ctx context.Context, end context.CancelCauseFunc)) error {
 	ctx, end := context.WithCancelCause(out.stream.Context())
 	defer end(nil)
-	out.tooSlow = time.AfterFunc(sendTimeout, func() { end(errTooSlow) })
+	if p, ok := grpcpeer.FromContext(ctx); ok {
+		out.address = p.Addr.String()
+	}
+	out.tooSlow = time.AfterFunc(sendTimeout, func() {
+		if err := out.slowness(); err != nil {
+			end(err)
+		}
+	})
 	out.tooSlow.Stop()
 	if err := s.enter(); err != nil {
 		return err

@@ -80,7 +80,6 @@ func (ss *session) serveOne(ctx context.Context, w *watcher) error {
 		for more := true; more; taken.clear() {
 			w.credit = 1
 			end := w.take(&taken)
-			w.starved.Store(nil)
 			if more = len(taken) > 0; more {
 				if err := ss.sendOne(w, taken[0]); err != nil {
 					return err
@@ -98,6 +97,10 @@ func (ss *session) serveOne(ctx context.Context, w *watcher) error {
 }
 
 func (ss *session) sendOne(w *watcher, item queued) (err error) {
+	if item.room.isReserved() {
+		ss.out.holds.Store(item.room.pool)
+		defer ss.out.holds.Store(nil)
+	}
 	if r := item.own; w.req.Packed {
 		resp := &pb.WatchResponse{PackedProgress: r.packed, Mark: r.mark}
 		err = ss.out.sendHeld(func(gone func()) any {
@@ -181,6 +184,8 @@ func (ss *sharedSession) serve(ctx context.Context, requests <-chan *pb.WatchesR
 			for _, w := range ss.watchers {
 				if since := w.starved.Load(); since != nil && time.Since(*since) >= sendTimeout {
 					ss.end(w.id, errTooSlow)
+				} else if since != nil && time.Since(*since) >= markEvery {
+					w.giveMemoryBack()
 				}
 			}
 			err = ss.flush()
@@ -259,6 +264,9 @@ func (ss *sharedSession) deliverDue() error {
 			continue
 		}
 		end := w.take(&own)
+		if w.credit <= 0 && w.starved.Load() == nil {
+			w.starved.Store(new(time.Now()))
+		}
 		err := ss.deliver(w, own)
 		own.clear()
 		if err != nil {

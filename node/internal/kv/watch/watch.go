@@ -38,7 +38,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/budget"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/promutil"
@@ -104,8 +103,9 @@ type Service struct {
 	createdMS atomic.Uint64 // 0 until a watch has needed it
 	watches   sync.Map      // listed, as keys
 	// A follower holds room while it waits for another node. With one budget, two nodes could each wait for the other.
-	forClients, forNodes *budget.Pool
-	manifests            *semaphore.Weighted // capacity 1; see withManifests
+	// The clients have one pool for followers that have caught up, and one for the others and feeds.
+	forCurrent, forCatchUp, forNodes *pool
+	manifests                        *semaphore.Weighted // capacity 1; see withManifests
 
 	events, fed, lost, failovers, memoryWaits prometheus.Counter
 
@@ -132,12 +132,12 @@ func New(cfg Config) *Service {
 		"merges and moves cause a few. If this keeps rising, see `shardctl health`.")
 	s.memoryWaits = f.Counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
 		"look for blocked readers in `shardctl watches`, or give the node more memory.")
-	s.forClients, s.forNodes = budget.New(cfg.MaxUnsentBytes, smallResponse), budget.New(cfg.MaxUnsentBytes/4, smallResponse)
+	s.forCurrent, s.forCatchUp, s.forNodes = newPool(cfg.MaxUnsentBytes/2), newPool(cfg.MaxUnsentBytes/2), newPool(cfg.MaxUnsentBytes/4)
 	f.GaugeFunc("shardd_watch_open", "Open watches of this node's clients. `shardctl watches` shows their owners.",
 		func() float64 { return float64(s.open.Taken()) })
 	f.GaugeFunc("shardd_watch_unsent_bytes",
 		"Bytes of events that watchers have not read yet. `shardctl watches` shows slow watchers as blocked.",
-		func() float64 { return float64(s.forClients.Used() + s.forNodes.Used()) })
+		func() float64 { return float64(s.forCurrent.Used() + s.forCatchUp.Used() + s.forNodes.Used()) })
 	return s
 }
 

@@ -70,12 +70,11 @@ func (r *response) after(skip feed.Map[feed.Position]) *response {
 // batch is a response as its follower has published it.
 type batch struct {
 	response
-	room      *room // of the principal that has paid for reading it
-	follower  *follower
-	published time.Time
-	mayHide   bool   // a fence may hide some of its events
-	lost      string // why the response is a reset; "" if it is not
-	sent      bool   // to some watcher; guarded by watchedRange.mu
+	room     *room // of the principal that has paid for reading it
+	follower *follower
+	mayHide  bool   // a fence may hide some of its events
+	lost     string // why the response is a reset; "" if it is not
+	sent     bool   // to some watcher; guarded by watchedRange.mu
 }
 
 // markSent lets the follower read on.
@@ -84,7 +83,8 @@ func (b *batch) markSent() {
 	f.r.mu.Lock()
 	defer f.r.mu.Unlock()
 	if b.sent = true; f.last == b {
-		f.readOnLocked()
+		f.last = nil
+		f.offerLocked()
 	}
 }
 
@@ -131,7 +131,7 @@ type watcher struct {
 	r       *watchedRange
 	began   time.Time
 	events  atomic.Uint64
-	starved atomic.Pointer[time.Time] // since when it has had a queue but no credit; nil: it has not
+	starved atomic.Pointer[time.Time] // since when a shared session has had no credit for it; nil: it has some
 
 	credit int  // owned by the session
 	isDue  bool // guarded by session.mu
@@ -143,6 +143,7 @@ type watcher struct {
 	hasCursor   bool                    // at is a position in this cluster (N6)
 	skip        feed.Map[feed.Position] // see follower; nil once that has passed it
 	queue       queue
+	isFull      bool  // the session has not asked for another response yet
 	isFiltering bool  // see filterLocked
 	err         error // ends the watch after its queue
 	closed      bool
@@ -230,11 +231,25 @@ func (w *watcher) leaveLocked() {
 	w.follower = nil
 }
 
-// goAloneLocked drops the queue, and has a new follower read it again. The caller must remove the watcher from the old one.
+// goAloneLocked drops the queue, and has a new follower read it again once the session asks for more. The caller must remove the
+// watcher from the old one.
 func (w *watcher) goAloneLocked() {
 	w.queue.clear()
-	w.skip = nil
-	w.followLocked().linkLocked()
+	w.skip, w.isFull = nil, true
+	f := w.followLocked()
+	f.pausedSince = time.Now()
+	f.linkLocked()
+	w.wake()
+}
+
+// giveMemoryBack drops a queue that takes memory from a pool.
+func (w *watcher) giveMemoryBack() {
+	w.r.mu.Lock()
+	defer w.r.mu.Unlock()
+	if w.follower != nil && w.hasCursor && slices.ContainsFunc(w.queue, func(item queued) bool { return item.room.isReserved() }) {
+		w.leaveLocked()
+		w.goAloneLocked()
+	}
 }
 
 // enqueueLocked adds a batch to the queue. The caller must wake the session.
@@ -286,11 +301,12 @@ func (w *watcher) take(out *queue) (err error) {
 	}
 	*out = append(*out, w.queue[:n]...)
 	w.queue = slices.Delete(w.queue, 0, n)
+	w.isFull = w.credit <= 0
+	if !w.isFull && w.follower != nil {
+		w.follower.offerLocked()
+	}
 	if len(w.queue) == 0 {
 		return w.err
-	}
-	if w.credit <= 0 && w.starved.Load() == nil {
-		w.starved.Store(new(time.Now()))
 	}
 	return err
 }

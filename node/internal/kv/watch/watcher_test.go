@@ -205,8 +205,8 @@ func (g rig) share(principals ...string) (all []*watcher) {
 
 // exhaust takes all memory that a principal may have.
 func (g rig) exhaust(principal string) {
-	memory := g.s.forClients.Account(principal).Reservation()
-	memory.Force(g.s.forClients.Limit() * 3 / 4)
+	memory := g.s.forCurrent.Account(principal).Reservation()
+	memory.Force(g.s.forCurrent.Limit() * 3 / 4)
 }
 
 func TestPrincipalsShareAFollowerAndPayForWhatTheyHold(t *testing.T) {
@@ -217,7 +217,7 @@ func TestPrincipalsShareAFollowerAndPayForWhatTheyHold(t *testing.T) {
 		g.exhaust("eve")
 		defer eve.close()
 		publish := func(reserved, held int) {
-			b := &batch{response: response{events: events{held: held}, mark: new(uint64(2))}, room: f.reserve(t.Context(), reserved)}
+			b := &batch{response: response{events: events{held: held}, mark: new(uint64(2))}, room: f.reserve(t.Context(), g.s.forCurrent, reserved)}
 			f.locked(t.Context(), func() { f.publishLocked(b) })
 			b.room.release()
 		}
@@ -234,7 +234,7 @@ func TestPrincipalsShareAFollowerAndPayForWhatTheyHold(t *testing.T) {
 		}
 		expect := func(ofAda, ofTom int64) {
 			t.Helper()
-			if a, b := g.s.forClients.Account("ada").Held(), g.s.forClients.Account("tom").Held(); a != ofAda || b != ofTom {
+			if a, b := g.s.forCurrent.Account("ada").Held(), g.s.forCurrent.Account("tom").Held(); a != ofAda || b != ofTom {
 				t.Errorf("ada holds %d bytes and tom %d, want %d and %d", a, b, ofAda, ofTom)
 			}
 		}
@@ -253,7 +253,7 @@ func TestNoWatcherWaitsForTheMemoryOfAnotherPrincipal(t *testing.T) {
 		all := g.share("eve", "ada")
 		eve, ada, f := all[0], all[1], all[0].follower
 		g.exhaust("eve")
-		go f.reserve(t.Context(), 32<<10)
+		go f.reserve(t.Context(), g.s.forCurrent, 32<<10)
 		synctest.Wait()
 		ada.follower.locked(t.Context(), func() { ada.follower.pieces[0].Value.served = true })
 		if g.publish(ada); ada.follower == f {
@@ -307,6 +307,36 @@ func TestAWatcherThatIsCurrentJoinsNoFollowerThatLags(t *testing.T) {
 					t.Error("the slow watcher has caught up, but keeps its own follower")
 				}
 			})
+		})
+	}
+}
+
+// blockedStream takes no message, like that of an HTTP client which has stopped reading.
+type blockedStream struct{ eagerStream }
+
+func (s blockedStream) SendMsg(any) error {
+	<-s.ctx.Done()
+	return s.ctx.Err()
+}
+
+func TestABlockedStreamEndsEarlyOnlyIfOthersWaitForItsMemory(t *testing.T) {
+	for waiter, want := range map[string]error{"own": errTooSlow, "other": errInTheWay} {
+		synctest.Test(t, func(t *testing.T) {
+			s := stalledService(t)
+			s.cfg.Gone = func(string, time.Duration) bool { return true }
+			s.forCatchUp.addWaiters(waiter, 1)
+			ss := s.newSession(blockedStream{eagerStream{ctx: t.Context()}}, nil)
+			ss.out.address = "own"
+			r := s.newRoom(s.forCatchUp, "", "own")
+			r.fit(pollBytes)
+			w := &watcher{req: &pb.WatchRequest{Packed: true}}
+			b := &batch{follower: &follower{r: &watchedRange{}}}
+			err := s.runStream(&ss.out, func(context.Context, context.CancelCauseFunc) {
+				_ = ss.sendOne(w, queued{batch: b, room: r, own: &b.response}) // it fails when the test ends
+			})
+			if err != want {
+				t.Errorf("while %q waits, the stream ends with %v, want %v", waiter, err, want)
+			}
 		})
 	}
 }
