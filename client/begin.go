@@ -23,7 +23,7 @@ type Transaction struct{ *Txn }
 func (db *DB) Begin(ctx context.Context) (*Transaction, error) { return db.All().Begin(ctx) }
 
 // Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes two
-// round trips. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
+// or three round trips. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
 //
 // A caller that may read only a part of the Range gets its version with its first read instead.
 func (r *Range) Begin(ctx context.Context) (*Transaction, error) {
@@ -70,9 +70,9 @@ func (tx *Txn) openPast(op string, version uint64) (err error) {
 	case version != 0:
 		s.past, err = r.db.router.OpenPastAt(tx.ctx, s.spans, version)
 	case tx.writable:
-		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.ConfirmablePast)
+		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.Shareable|router.Confirmable)
 	default:
-		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.AnyPast)
+		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.Shareable)
 	}
 	if err != nil {
 		return opError(op, r.lo, err)
@@ -132,8 +132,9 @@ func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return d
 // Read is Begin, one run of fn, and Rollback, for a function that does not write. It may read any amount until ctx ends, and no writer
 // waits for it. If the caller may read only a part of the Range, Read uses a Snapshot.
 //
-// fn sees one state, which has every write that was acknowledged before the call. The state may also have later writes, and of two
-// unrelated ones only the second. Read is thus serializable, but not strictly so, as View is.
+// fn sees one state, which has every write that was acknowledged before the call. It has none that is sent after fn has begun, and
+// keeps the order of each client's writes. Of two writes that different clients send just before fn begins, it may have only the second.
+// View rules that out.
 func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	ctx, ob := r.db.observer.start(ctx, "read")
 	defer ob.end(&err)

@@ -21,14 +21,18 @@ import (
 // maxSkew is about the most by which a node's clock can be wrong before the node takes the time of the majority.
 const maxSkew = clock.Precision * 9 / 10
 
+func shiftClock(of int, by *atomic.Int64) clienttest.Option {
+	return clienttest.WithNodeConfig(func(i int, cfg *node.Config) {
+		if i == of {
+			cfg.Clock = shiftedClock{cfg.Clock, by}
+		}
+	})
+}
+
 // startSkewed starts a cluster in which the leader of highKey has a clock that is ahead.
 func startSkewed(t *testing.T, skew time.Duration) (*clienttest.Cluster, *client.DB) {
 	var shifted atomic.Int64
-	c := clienttest.Start(t, splitAt("m"), clienttest.WithNodeConfig(func(i int, cfg *node.Config) {
-		if i == 1 {
-			cfg.Clock = shiftedClock{cfg.Clock, &shifted}
-		}
-	}))
+	c := clienttest.Start(t, splitAt("m"), shiftClock(1, &shifted))
 	c.TransferLeader(t, lowKey(), c.Nodes()[0])
 	c.TransferLeader(t, highKey(), c.Nodes()[1])
 	shifted.Store(int64(skew))
@@ -189,20 +193,16 @@ func TestAConflictShowsOnlyAtTheCommit(t *testing.T) {
 	})
 }
 
-// stopThirdNode keeps Begin from raising the floors of the nodes, so that the one with the slower clock writes into a transaction's past.
-func stopThirdNode(t *testing.T, c *clienttest.Cluster) {
-	c.Nodes()[2].Stop(t)
-	time.Sleep(10 * time.Second) // versions follow the clocks again
-}
-
 func TestAReadOnlyCommitRefusesALaterWriteWithoutAnEarlierOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startSkewed(t, maxSkew)
-		stopThirdNode(t, c)
+		other := c.Client(t)
+		time.Sleep(time.Minute) // the nodes write nothing of their own any more
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("old")))(t)
-		tx := succeeds(db.Begin(t.Context()))(t)
+		tx, reconnect := beginWithout(t, c, c.Nodes()[0])
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("earlier")))(t)
-		succeeds(db.All().Put(t.Context(), lowKey(), []byte("later")))(t)
+		succeeds(other.All().Put(t.Context(), lowKey(), []byte("later")))(t)
+		reconnect()
 		if got := succeeds(tx.MultiGet([][]byte{lowKey(), highKey()}))(t); string(got[0].Bytes) != "later" || string(got[1].Bytes) != "old" {
 			t.Fatalf("the clocks have not put the two writes out of order: %+v", got)
 		}

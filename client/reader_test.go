@@ -140,14 +140,15 @@ func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
 	for _, scans := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			c, db := startSkewed(t, -maxSkew)
-			stopThirdNode(t, c)
-			other := []byte("y")
+			other, first, second := []byte("y"), c.Client(t), c.Client(t)
+			time.Sleep(time.Minute) // the nodes write nothing of their own any more
 			succeeds(db.All().Put(t.Context(), other, []byte("old")))(t)
 			succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t)
-			tx := succeeds(db.Begin(t.Context()))(t)
+			tx, reconnect := beginWithout(t, c, c.Nodes()[1])
 			c.SetPeerLatency(10 * time.Millisecond)
-			earlier := succeeds(db.All().Batch(t.Context(), client.NewBatch().Put(lowKey(), nil).Put(highKey(), nil)))(t)
-			later := succeeds(db.All().Put(t.Context(), other, []byte("later")))(t)
+			earlier := succeeds(first.All().Batch(t.Context(), client.NewBatch().Put(lowKey(), nil).Put(highKey(), nil)))(t)
+			later := succeeds(second.All().Put(t.Context(), other, []byte("later")))(t)
+			reconnect()
 			if version := tx.ReadVersion(); later > version || earlier <= version {
 				t.Fatalf("the writes at %d and %d are not out of order around %d", earlier, later, version)
 			}

@@ -121,7 +121,7 @@ func (u *runner) fixState(tx *Txn) (release func(), err error) {
 		spans = u.read.Spans()
 	}
 	if len(spans) > maxStateSpans {
-		spans = wire.Spans{{Start: spans[0].Start, End: spans[len(spans)-1].End}}
+		spans = wire.Spans{spans.Hull()}
 	}
 	deadline, _ := tx.ctx.Deadline()
 	ctx, cancel := context.WithTimeout(tx.ctx, time.Until(deadline)/2) // the rest is for the other ways

@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"fmt"
+	"regexp"
 	"slices"
 	"testing"
 	"time"
@@ -13,7 +14,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/kv/serve"
@@ -316,6 +319,64 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 		}
 		if c.get("a").Version != 0 {
 			c.Error("a rejected commit has written")
+		}
+	})
+}
+
+// stoppedBy returns the starts of the shards that lose their quorum with two nodes.
+func stoppedBy(shards []*pb.ShardInfo, a, b uint64) (starts []string) {
+	for _, sh := range shards {
+		others := slices.DeleteFunc(slices.Clone(sh.Replicas), func(r *pb.ReplicaInfo) bool { return r.NodeId == a || r.NodeId == b })
+		if 2*len(others) < len(sh.Replicas) {
+			starts = append(starts, string(sh.Start[1:]))
+		}
+	}
+	return starts
+}
+
+func TestAStateTokenShowsNoKeyOutsideTheGrants(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		const shards = 10
+		ca := pkitest.New(t, base.ClusterID{})
+		var ps []*proc
+		for id := base.StoreID(1); id <= 5; id++ {
+			ps = append(ps, newProc(t, fmt.Sprint(id)).withTLS(ca, id, "").start())
+		}
+		initAll(t, ps[0], ps, shards)
+		settled(t, ps[0], shards)
+		list := testutil.Result(ps[0].admin().ListShards(testContext(t), &pb.ListShardsRequest{}))(t).Shards
+		own := fmt.Sprintf("k%03d", shards-1)
+		var down []*proc
+		for a := 2; a <= 5; a++ {
+			for b := a + 1; b <= 5; b++ {
+				if starts := stoppedBy(list, uint64(a), uint64(b)); len(starts) > 0 && !slices.Contains(starts, own) && len(down) == 0 {
+					down = []*proc{ps[a-1], ps[b-1]}
+				}
+			}
+		}
+		if down == nil {
+			t.Fatalf("no two nodes stop only foreign shards: %v", list)
+		}
+		applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: "+own+"/}, may: [read, write]}]}\n")
+		kv := pb.NewKVServiceClient(ps[0].connect(dialAs(t, ca.Client("shop"))...))
+		c := unaryCaller{t, ps, kv, kv}
+		c.commit(codes.OK, nil, putStep(own+"/a", "1"))
+		c.begin(&pb.BeginRequest{}) // the node now knows all shards
+		for _, p := range down {
+			p.halt()
+		}
+		time.Sleep(5 * time.Second)
+
+		token := c.begin(&pb.BeginRequest{})
+		for _, key := range regexp.MustCompile(`k00\d.?`).FindAll(token, -1) {
+			if string(key) != own+"/" && string(key) != own+"0" { // the bounds of its grant
+				t.Errorf("the token has the key %q", key)
+			}
+		}
+		c.commit(codes.OK, nil, putStep(own+"/a", "2"))
+		read := &pb.ReadOptions{StateToken: token}
+		if got := valuesIn(c.page(&pb.ScanRequest{Start: []byte(own + "/"), End: []byte(own + "0"), Read: read}).Rows); got != "1" {
+			t.Errorf("the caller's own row has the value %q", got)
 		}
 	})
 }

@@ -32,15 +32,6 @@ func (rd *Read) changed() uint64 {
 	return max(rd.Version, rd.Stamps.Removed)
 }
 
-// when says which rows a read returns. The zero value stands for the present ones.
-type when struct {
-	mode   wire.PastMode
-	at     uint64
-	issuer uint32
-}
-
-func (w when) set(op *wire.Op) { op.Past, op.At, op.Issuer = w.mode, w.at, w.issuer }
-
 // Condition returns the step of a batch that holds if the read would have the same result.
 func (rd *Read) Condition() wire.Sub {
 	if rd.End == nil {
@@ -93,14 +84,16 @@ func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *Read
 		} else if a.Code == wire.ConditionFailed {
 			return nil, historyLost(a)
 		}
-		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: a.CutStamps(), lag: a.Lag, node: a.Node, flags: a.Flags})
+		stamps := a.CutStamps()
+		w.hideExpired(a, false)
+		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: stamps, lag: a.Lag, node: a.Node, flags: a.Flags})
 	}
 	return answers, nil
 }
 
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
 // caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly, Limit, Cutoff
-// and State, which it fills in on a standby. It returns the expired rows of a State too, because the conditions count them.
+// and State, which it fills in on a standby.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
 	return r.scanTracked(wire.Span{Start: lo, End: hi}, o, rs, new(sync.Mutex), func(c *cursor, add func(page, Read)) error {
 		if o.State != nil && o.State.Version == 0 {
@@ -110,14 +103,13 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 				add(p, rd)
 				return err
 			}
-			if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}); err != nil {
+			if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, 0); err != nil {
 				return err
 			}
 			*c = before
 		}
 		if o.State != nil {
-			c.o.past = r.pastOf(o.State)
-			c.when = c.o.past.when
+			c.o.at, c.when = o.State, o.State.when()
 		}
 		p, rd, err := c.fetchTracked(ctx)
 		add(p, rd)
@@ -158,7 +150,7 @@ func (r *Router) scanTracked(
 			taken := 0
 			for row := range p.all {
 				taken++
-				if yield(row, nil) {
+				if c.when.hides(row.Expiry) || yield(row, nil) {
 					continue
 				}
 				// The caller depends only on the rows that it has taken. Other scans may know places in rs, so a guard stays.
@@ -183,7 +175,7 @@ func (r *Router) scanTracked(
 // fetchTracked is fetch for a page with stamps and an expiry guard. It also returns the read of the whole page.
 func (c *cursor) fetchTracked(ctx context.Context) (p page, rd Read, err error) {
 	asked := wire.Span{Start: c.lo, End: c.hi}
-	c.stamps = true
+	c.stamps, c.tracked = true, true
 	if p, err = c.fetch(ctx); err != nil {
 		return p, rd, err
 	}
@@ -247,11 +239,11 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet, n int, afterPart fun
 	}
 	same, err := repeat(when{})
 	if again, ok := errors.AsType[errStandby](err); ok { // that moment has to be a state of the source
-		w, err := r.betweenSteps(ctx, append(ReadSet(again), rs...))
+		s, err := r.betweenSteps(ctx, append(ReadSet(again), rs...))
 		if err != nil {
 			return false, err
 		}
-		return repeat(w)
+		return repeat(s.when())
 	}
 	return same, err
 }

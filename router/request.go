@@ -163,6 +163,9 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 	}
 	op := &req.call.op
 	op.Shard, op.Version = req.entry.desc.Shard, req.entry.desc.Epoch.Version
+	if op.Code.IsWrite() {
+		op.After = r.Seen()
+	}
 	left := req.deadline.Sub(now)
 	req.until = req.deadline
 	if r.cfg.Sessions && req.attempts == 0 {
@@ -269,6 +272,9 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		}
 		if op := &req.call.op; op.Past != wire.Present || op.Opens || op.Code == wire.OpReplay || (!write && op.Flags&wire.FlagStamps != 0) {
 			a.Node = uint32(req.store)
+		}
+		if a.Code == wire.OK && req.call.op.Code.GetsSession() { // the writes of users, whose results have their versions
+			r.Observe(wire.Seen{Version: a.Arg, Issuer: uint32(req.store)})
 		}
 		req.over, req.answer = true, *a
 		return

@@ -120,6 +120,7 @@ type Router struct {
 	shunned  shunned
 	hung     atomic.Uint64 // the base.StoreID that last let an attempt run out
 	sessions sessions
+	seen     seen
 	spin     atomic.Uint32
 	named    sync.Map // of *renewer, as keys: those that the nodes may know
 }

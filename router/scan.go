@@ -34,8 +34,7 @@ type ScanOptions struct {
 	// After is for the caller, who narrows the range by it. The router ignores it.
 	After []byte
 
-	past *Past  // whose rows are read, or nil
-	due  uint64 // rows that have expired by then are left out
+	at *State // whose rows are read, or nil
 }
 
 // Cutoff ends a scan, without an error, after the first page that arrives at or after a time.
@@ -113,8 +112,8 @@ func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
 	if o.Limit > 0 {
 		c.left = o.Limit
 	}
-	if o.past != nil {
-		c.when = o.past.when
+	if o.at != nil {
+		c.when = o.at.when()
 	}
 	return c
 }
@@ -128,6 +127,7 @@ type cursor struct {
 	pageBytes uint32
 	spin      uint32 // so that one replica serves page after page, where any may
 	stamps    bool   // its pages have them
+	tracked   bool   // its pages keep their expired rows, which the condition on a page counts
 	opens     bool   // it asks for a wire.Opening
 	tentative bool   // see wire.Op.Tentative
 	named     bool   // the whole range of the scan names a keyspace
@@ -169,7 +169,7 @@ func (p *page) all(yield func(wire.Row) bool) {
 // new descriptors: the cursor is a key, not a place in a shard.
 func (c *cursor) fetch(ctx context.Context) (p page, err error) {
 	switch {
-	case c.o.past == nil:
+	case c.o.at == nil:
 		p, err = c.fetchPage(ctx)
 	case c.o.Follower:
 		p, err = c.fetchAtFollower(ctx)
@@ -207,9 +207,6 @@ func (c *cursor) ask(ctx context.Context, req *request, pageBytes uint32) {
 	if c.o.KeysOnly {
 		op.Flags |= wire.FlagKeysOnly
 	}
-	if c.o.due != 0 {
-		op.Flags |= wire.FlagExpiry
-	}
 	op.Restoring, op.Opens, op.Tentative = c.o.Restoring, c.opens, c.tentative
 	if c.stamps {
 		op.Flags |= wire.FlagStamps
@@ -226,8 +223,8 @@ func (c *cursor) take(req *request) (page, error) {
 		return page{}, historyLost(&req.answer)
 	}
 	lo, hi := req.call.op.Key, req.call.op.Value // what the shard was asked for
-	if past := c.o.past; past != nil {
-		if err := past.check(lo, req.answer.Lag, req.answer.Flags); err != nil {
+	if c.o.at != nil {
+		if err := c.r.check(c.o.at, lo, hi, req.answer.Lag, req.answer.Flags); err != nil {
 			return page{}, err
 		}
 	}
@@ -252,10 +249,12 @@ func (c *cursor) take(req *request) (page, error) {
 		more, next = true, nil
 	}
 	p.asked, p.opening, p.stamps = wire.Span{Start: lo, End: hi}, opening, stamps
-	if c.o.due != 0 {
-		p.dropExpired(c.o.due, c.o.Expiry)
+	shown := p
+	c.when.dropExpired(&shown, c.o.Expiry)
+	c.left -= shown.n
+	if !c.tracked {
+		p = shown
 	}
-	c.left -= p.n
 	c.shardsPerPage = 0
 	if !more {
 		c.expectAfter(&p)

@@ -219,7 +219,7 @@ func TestPagesThatAreReadAheadAreCappedWithinOneLargeRow(t *testing.T) {
 			plain++
 		}
 	}
-	rows := collect(t, r, lo, hi, ScanOptions{past: r.pastOf(&State{Version: 1})})
+	rows := collect(t, r, lo, hi, ScanOptions{at: &State{Version: 1}})
 	if len(rows) != 60 || plain != 1 || cappedBytes > base.MaxValueSize {
 		t.Errorf("%d rows have taken %d plain requests, and capped ones for %d bytes", len(rows), plain, cappedBytes)
 	}

@@ -45,7 +45,7 @@ type Step struct {
 func (r *Router) ReadStep(ctx context.Context, version uint64, issuer uint32) (Step, error) {
 	op := wire.Op{Code: wire.OpGet, Key: []byte(wire.StepKey)}
 	if version != 0 {
-		when{wire.ReadLatest, version, issuer}.set(&op)
+		when{at: version, issuer: issuer}.latest().set(&op)
 	}
 	a, err := r.Do(ctx, op)
 	if err != nil || a.Code != wire.OK {
@@ -54,9 +54,6 @@ func (r *Router) ReadStep(ctx context.Context, version uint64, issuer uint32) (S
 	return Step{Keys: wire.PackedSpans(a.Payload).Unpack(), Version: a.Arg, node: a.Node}, nil
 }
 
-// noteStandby records the flag of a response from which the version comes.
-func (p *Past) noteStandby(a *wire.Answer) { p.standby = p.standby || isStandby(a.Flags) }
-
 func isStandby(flags uint8) bool { return flags&wire.FlagStandby != 0 }
 
 func (rs ReadSet) onStandby() bool {
@@ -64,33 +61,32 @@ func (rs ReadSet) onStandby() bool {
 }
 
 // avoidStep raises the version on a standby until it lies between two steps. It is the last to change the version. Errors are *Error.
-func (p *Past) avoidStep(ctx context.Context, spans wire.Spans) error {
-	if !p.standby || len(spans) == 0 {
+func (c *choice) avoidStep(ctx context.Context) error {
+	if !c.Standby || len(c.spans) == 0 {
 		return nil
 	}
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, p.r.cfg.OpTimeout)
+		ctx, cancel = context.WithTimeout(ctx, c.r.cfg.OpTimeout)
 		defer cancel()
 	}
 	deadline, _ := ctx.Deadline()
-	failure := &Error{Op: wire.OpGet, Key: spans[0].Start, Kind: ErrUnavailable, Reason: ErrInStep}
-	p.Version = max(p.Version, 1)
-	for pauses := (ctxutil.Backoff{First: p.r.cfg.BackoffMin, Most: finalLook}); ; {
-		step, err := p.r.ReadStep(ctx, p.Version, p.when.issuer)
+	failure := &Error{Op: wire.OpGet, Key: c.Span.Start, Kind: ErrUnavailable, Reason: ErrInStep}
+	for pauses := (ctxutil.Backoff{First: c.r.cfg.BackoffMin, Most: finalLook}); ; {
+		step, err := c.r.ReadStep(ctx, c.Version, c.Issuer)
 		if e, ok := errors.AsType[*Error](err); ok {
 			failure.Kind, failure.Reason = e.Kind, e.Reason // its key would mean nothing to the caller
 			return failure
 		}
 		hasEnded := len(step.Keys) == 0
 		switch {
-		case step.Version > p.Version && hasEnded:
-			p.Version, p.when.issuer = step.Version, step.node
+		case step.Version > c.Version && hasEnded:
+			c.Version, c.Issuer = step.Version, step.node
 			return nil
-		case step.Version > p.Version:
-			p.Version, p.when.issuer = step.Version-1, step.node
+		case step.Version > c.Version:
+			c.Version, c.Issuer = step.Version-1, step.node
 			return nil
-		case !step.Keys.Meets(spans):
+		case !step.Keys.Meets(c.spans):
 			return nil
 		}
 		// It gives up before the deadline, so that the caller hears the reason.
@@ -103,39 +99,28 @@ func (p *Past) avoidStep(ctx context.Context, spans wire.Spans) error {
 	}
 }
 
-// betweenSteps returns a version of a standby that is a state of its source, and at least that of some reads. Errors are *Error.
-func (r *Router) betweenSteps(ctx context.Context, reads ReadSet) (when, error) {
-	p := Past{r: r, standby: true}
-	for i := range reads {
-		if version := max(reads[i].Stamps.Before, reads[i].changed()); version > p.Version {
-			p.Version, p.when.issuer = version, reads[i].node
-		}
-	}
-	err := p.avoidStep(ctx, reads.Spans())
-	return when{wire.ReadAt, p.Version, p.when.issuer}, err
-}
-
 // getBetweenSteps repeats gets on a standby in a state of its source.
 func (r *Router) getBetweenSteps(ctx context.Context, keys [][]byte, m ReadMode, first *Gets) Gets {
 	reads := make(ReadSet, len(keys))
 	for i, a := range first.Answers {
 		reads[i] = Read{Key: keys[i], Version: a.Arg, Stamps: first.Stamps[i], node: a.Node}
 	}
-	w, err := r.betweenSteps(ctx, reads)
+	s, err := r.betweenSteps(ctx, reads)
 	if err != nil {
 		for i := range first.Errs {
 			first.Errs[i] = err
 		}
 		return *first
 	}
-	g := r.getAt(ctx, keys, m, &State{Version: w.at, Issuer: w.issuer, Standby: true})
+	g := r.getAt(ctx, keys, m, &s)
 	g.Standby = true
 	return g
 }
 
 // fixOnStandby gives a Tracker its final version when it first reads keys of a standby. The fresh reads must be repeated there.
 func (t *Tracker) fixOnStandby(ctx context.Context, w when, fresh ReadSet) (when, error) {
-	fixed, err := t.r.betweenSteps(ctx, fresh)
+	s, err := t.r.betweenSteps(ctx, fresh)
+	fixed := s.when()
 	if err != nil || fixed.at == w.at {
 		return fixed, err
 	}

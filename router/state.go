@@ -2,246 +2,88 @@ package router
 
 import (
 	"bytes"
-	"cmp"
-	"context"
 	"errors"
 	"fmt"
-	"iter"
-	"math"
 	"slices"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Scans and gets of one state, outside of transactions (docs/design/atomic.md#scans-and-multiget).
-//
-// A Past would give that, but most reads are small, and it would cost them a round trip to all nodes and a ceiling of versions. So a read
-// first asks for the present rows, and turns to a version only if the responses do not prove one state by themselves:
-//
-//   - One page is one state. If more follows in the same shard, the page's wire.Opening is the version of the others.
-//   - Each get holds from its last change up to its Stamps.Before. If these intervals overlap, the gets are one state. Otherwise the
-//     highest change is the version, and those gets are repeated that are not known to hold there.
-//
-// A scan cannot take rows back, so one that may reach a second shard has to choose its version before it returns any row. Most callers
-// that could continue such a scan take only its first page. That page is therefore read tentatively, and confirmed before the second.
-
-// State names the rows of a span at one version. It is plain data, so any router of the cluster can read there.
+// State names the rows at one version, and has all that a read there must know. It is plain data, so any router of the cluster can
+// read there. A Past keeps its history, a Tracker records what was read in it, and a token carries it to another node. Version.go
+// chooses it.
 type State struct {
+	// Span has the keys that the version was chosen for.
 	Span wire.Span
-	// Version includes every write of the span that was acknowledged before the State was found. It is 0 until then.
+	// Version includes every write of the span that was acknowledged before the State was chosen. It is 0 until then.
 	Version uint64
-	// Due is a time before the State was found. Rows that have expired by then count as absent, although they are not removed yet.
+	// Due is a time before the State was chosen. Rows that have expired by then count as absent. A leader removes such a row before it
+	// responds, so no later reader finds it again (E1).
 	Due uint64
 	// Issuer can confirm the version to a node whose clock is far behind.
 	Issuer uint32
-	// Standby says that the version was chosen for a standby.
+	// Standby says that the version lies between two steps of a standby.
 	Standby bool
-	// Missing is a node that has not contributed to the version, or 0. Silent covers such shards, and may be zero.
+	// Missing is a node that has not contributed to the version, or 0. Silent covers such shards.
 	Missing base.StoreID
-	Silent  wire.Span
+	Silent  wire.Spans
 	// Unconfirmed is the first page of a scan, if it has Rows. Nothing else may be read in the State before Router.Confirm.
 	// The State then has no Silent shards.
 	Unconfirmed Read
+
+	earlier uint64 // no write up to this version follows one that the state lacks (T23); may be 0
 }
 
-// FindState returns a State of a span. The nodes keep its history for wire.ProbeKeeps. Errors are *Error, or that of ctx.
-func (r *Router) FindState(ctx context.Context, span wire.Span) (State, error) {
-	p, spans := Past{r: r}, wire.Spans{span}
-	var err error
-	if r.hasShards(ctx, spans, 2) {
-		_, err = p.findVersion(ctx, spans, false)
-	} else { // the shard's own timestamp needs no ceiling
-		if span.MeetsKeyspaceRoot() {
-			// A node keeps the changes of these keys only while it has a reader. So every replica must know of this one before its
-			// version is chosen. One that does not respond only lacks the history.
-			(&Past{r: r}).askNodes(ctx, r.nodesOf(ctx, spans), wire.TimestampOp(), nil)
-		}
-		_, p.silent, err = r.probeShards(ctx, spans, patience, func(a *wire.Answer) {
-			found, _ := wire.ProbeOf(a.Payload)
-			p.Version, p.when.issuer = max(p.Version, found.High), a.Node
-			p.noteDue(found.Due)
-			p.noteStandby(a)
-		})
-	}
-	if err == nil {
-		err = p.avoidStep(ctx, spans)
-	}
-	s := State{Span: span, Version: max(p.Version, 1), Due: p.due, Issuer: p.when.issuer, Standby: p.standby, Missing: p.missing}
-	if n := len(p.silent); n > 0 {
-		s.Silent = wire.Span{Start: p.silent[0].Start, End: p.silent[n-1].End}
-	}
-	return s, err
+// when says which rows one request returns. The zero value stands for the present ones.
+type when struct {
+	mode   wire.PastMode
+	at     uint64
+	issuer uint32
+	due    uint64 // the router leaves out the rows that have expired by then
 }
 
-// noteDue keeps the earliest of the times that nodes have given. A node of 0.6.0 gives 0.
-func (p *Past) noteDue(due uint64) { p.due = max(min(cmp.Or(p.due, due), due), 1) }
+func (s *State) when() when { return when{wire.ReadAt, s.Version, s.Issuer, s.Due} }
 
-// pastOf returns a Past that nobody renews.
-func (r *Router) pastOf(s *State) *Past {
-	p := &Past{Version: s.Version, r: r, when: when{wire.ReadAt, s.Version, s.Issuer}, standby: s.Standby, missing: s.Missing}
-	if len(s.Silent.Start) > 0 {
-		p.silent = wire.Spans{s.Silent}
-	}
-	return p
-}
+// latest returns the request for the present rows, after which later writes get higher versions than w's.
+func (w when) latest() when { return when{mode: wire.ReadLatest, at: w.at, issuer: w.issuer} }
 
-// ScanOneState is Scan with all rows from one state, which includes every write that was acknowledged before the iteration began. With
-// Latest or MaxAge it is the same as Scan. It may also fail with ErrHistoryLost.
-//
-// If o.State is nil, the nodes keep the history until the iteration ends. Otherwise the caller continues the scan later, and has them keep
-// it. A State with a version is read. One without is filled in, unless one page has had all rows of the range, and fewer than Limit.
-// The caller must Confirm it before it continues.
-func (r *Router) ScanOneState(ctx context.Context, lo, hi []byte, o ScanOptions) iter.Seq2[wire.Row, error] {
-	span, ok := wire.Span{Start: lo, End: hi}.Shortened()
-	if !ok || !o.OneState() {
-		return r.Scan(ctx, lo, hi, o)
-	}
-	return func(yield func(wire.Row, error) bool) {
-		o, rest := o, span
-		var first page
-		var state State
-		var err error
-		if o.State != nil && o.State.Version != 0 {
-			state = *o.State
-		} else if first, state, err = r.openScan(ctx, span, o); err != nil {
-			yield(wire.Row{}, err)
-			return
-		}
-		isFirstPage := o.State != nil && o.State.Version == 0
-		if o.State != nil {
-			*o.State = state
-		}
-		if first.last {
-			first.all(func(row wire.Row) bool { return yield(row, nil) })
-			return
-		}
-
-		o.past, o.due = r.pastOf(&state), state.Due
-		if o.State == nil {
-			o.past.open(r.nodesOf(ctx, wire.Spans{span}))
-			defer o.past.Close()
-		} else if isFirstPage {
-			defer r.keepFirstPage(ctx, &state)()
-		}
-		if first.at != nil && o.Reverse {
-			rest.End = first.at
-		} else if first.at != nil {
-			rest.Start = first.at
-		}
-		o.Limit = max(o.Limit-first.n, 0) // a page that reaches the limit is the last
-		next, stop := r.pages(ctx, rest.Start, rest.End, o)
-		defer stop()
-		yieldPages(first, next, yield)
+func (w when) set(op *wire.Op) {
+	op.Past, op.At, op.Issuer = w.mode, w.at, w.issuer
+	if w.due != 0 {
+		op.Flags |= wire.FlagExpiry
 	}
 }
 
-// openScan returns the first page of a scan, and the State of that page unless nobody needs one. The page may be empty and have no bound.
-func (r *Router) openScan(ctx context.Context, span wire.Span, o ScanOptions) (page, State, error) {
-	continued, oneShard := o.State != nil, r.cache.holds(span)
-	if !oneShard && (continued || o.Limit == 0) {
-		oneShard = !r.hasShards(ctx, wire.Spans{span}, 2) // the cache may have been empty
-	}
-	if oneShard || (o.Limit > 0 && !continued) {
-		c := newCursor(r, span.Start, span.End, o)
-		c.opens = oneShard && !o.Follower
-		p, err := c.fetch(ctx)
-		exhausted := bytes.Compare(c.lo, c.hi) >= 0
-		switch {
-		case isStandby(p.flags):
-		case err != nil, exhausted && c.left > 0, c.left <= 0 && !continued:
-			return p, State{}, err
-		case p.opening.Version != 0 && spanCovers(p.asked, span):
-			return p, State{Span: span, Version: p.opening.Version, Due: p.opening.Due, Issuer: p.node}, nil
-		}
-		if o.Cutoff != nil {
-			o.Cutoff.Left = nil // the page is discarded
-		}
-	}
-	state, err := r.FindState(ctx, span)
-	if err != nil || !continued || oneShard || o.Limit == 0 || len(state.Silent.Start) > 0 {
-		return page{}, state, err
-	}
+func (w when) hides(expiry uint64) bool { return expiry != 0 && expiry <= w.due }
 
-	defer r.keepFirstPage(ctx, &state)()
-	o.past, o.due, o.Cutoff = r.pastOf(&state), state.Due, nil
-	c := newCursor(r, span.Start, span.End, o)
-	c.tentative = true
-	p, err := c.fetch(ctx)
-	if err != nil || c.left > 0 { // a further page could be of another state
-		return page{}, state, err
+// hideExpired turns the result of a get, whose stamps are cut off, into an absent key if its row has expired. Otherwise it cuts the
+// expiry off too, unless the caller wants it.
+func (w when) hideExpired(a *wire.Answer, wanted bool) {
+	if w.due == 0 {
+		return
 	}
-	state.Unconfirmed, _ = p.read(span, p.n, o.Reverse)
-	return p, state, nil
-}
-
-// Confirm repeats the Unconfirmed page of a State, and clears it. No later leader can change that page afterwards (T19). If one has done so
-// already, which takes a restart and a clock that is behind the version, Confirm fails with ErrHistoryLost. Other errors are *Error.
-func (r *Router) Confirm(ctx context.Context, s *State) error {
-	first := s.Unconfirmed
-	if first.Rows == 0 {
-		return nil
-	}
-	c := newCursor(r, first.Key, first.End, ScanOptions{KeysOnly: true, Limit: int(first.Rows) + 1, past: r.pastOf(s), due: s.Due})
-	c.named = s.Span.NamesKeyspace()
-	defer c.close()
-	var again Read
-	for last := false; !last; {
-		p, err := c.fetch(ctx)
-		if err != nil {
-			return err
-		}
-		rd, _ := p.read(p.asked, p.n, false)
-		again.Rows, again.Version, last = again.Rows+rd.Rows, max(again.Version, rd.Version), p.last
-	}
-	if again.Rows != first.Rows || again.Version != first.Version {
-		return fmt.Errorf("%w: %s", ErrHistoryLost, wire.LossRestart.Text())
-	}
-	s.Unconfirmed = Read{}
-	return nil
-}
-
-func spanCovers(outer, inner wire.Span) bool { return wire.Spans{outer}.Covers(inner) }
-
-// fetchAtFollower reads the next page of a Past at a nearby replica. The log of an idle shard never passes the version, so that replica
-// cannot tell that no write up to it will come. The leader promises that, with a request for one key. A linearizable read that follows has
-// all writes up to the version, and is the right page unless it has later ones too.
-func (c *cursor) fetchAtFollower(ctx context.Context) (page, error) {
-	for before := *c; ; *c = before {
-		leader := before
-		leader.left, leader.o.KeysOnly, leader.o.Follower = 1, true, false
-		fixed, err := leader.fetchPage(ctx)
-		if err != nil {
-			return page{}, err
-		}
-		c.when, c.stamps = when{}, true
-		p, err := c.fetchPage(ctx)
-		if err == nil && spanCovers(fixed.asked, p.asked) { // unless shards have been merged meanwhile
-			if rd, _ := p.read(p.asked, p.n, c.o.Reverse); rd.changed() > before.when.at {
-				*c = before
-				c.when.mode = wire.PastRead // the later write shows that the log has passed the version
-				p, err = c.fetchPage(ctx)
-			}
-		} else if err == nil {
-			continue
-		}
-		c.when, c.stamps = before.when, before.stamps
-		return p, err
+	plain := *a
+	switch expiry := plain.CutExpiry(); {
+	case a.Code != wire.OK || w.hides(expiry):
+		a.Code, a.Arg, a.Payload = wire.NotFound, 0, nil
+	case !wanted:
+		*a = plain
 	}
 }
 
-// dropExpired removes the rows of a page that have expired by a time, and their expiries unless keep is true.
-func (p *page) dropExpired(due uint64, keep bool) {
-	if p.firstExpiry == 0 || keep && p.firstExpiry > due {
+// dropExpired removes the expired rows of a page, and the expiries of the others unless the caller wants them.
+func (w when) dropExpired(p *page, wanted bool) {
+	if w.due == 0 || p.firstExpiry == 0 || wanted && !w.hides(p.firstExpiry) {
 		return
 	}
 	rows := make([]byte, 0, len(p.rows))
 	for row := range p.all {
-		if row.Expiry != 0 && row.Expiry <= due {
+		if w.hides(row.Expiry) {
 			p.n--
 			continue
 		}
-		if !keep {
+		if !wanted {
 			row.Expiry = 0
 		}
 		rows = row.Append(rows)
@@ -249,134 +91,24 @@ func (p *page) dropExpired(due uint64, keep bool) {
 	p.rows = rows
 }
 
-// Gets is the result of GetOneState. Element i of each slice belongs to key i.
-type Gets struct {
-	// Answers and Errs are as from DoMany. An error may also be ErrHistoryLost.
-	Answers []wire.Answer
-	Errs    []error
-	// Stamps have been cut off the answers. They are zero if the mode asks for no single state.
-	Stamps []wire.Stamps
-	// The answers hold at each version from Since.Version up to Until. Until is lower if no such version is known.
-	Since State
-	Until uint64
-	// Standby says that the cluster is a standby for some of the keys. The answers of several calls then need a State from FindState.
-	Standby bool
-}
-
-// GetOneState reads keys in one state, unless the mode has Latest or MaxAge. That state is at, which leaders serve, or else includes every
-// write that was acknowledged before the call. The keys that could be read are of one state even if others have failed.
-func (r *Router) GetOneState(ctx context.Context, keys [][]byte, m ReadMode, at *State) Gets {
-	switch {
-	case at != nil:
-		return r.getAt(ctx, keys, m, at)
-	case !m.OneState():
-		return r.getEach(ctx, keys, m, when{})
+// check fails if a State may lack an acknowledged write of the keys from key up to end, unless the result of their read is still the
+// present one. end is nil for one key. It also fails if the result is the first sign of a standby, as when the one node that knows of
+// it has given no timestamp.
+func (r *Router) check(s *State, key, end []byte, lag wire.Lag, flags uint8) error {
+	if isStandby(flags) && !s.Standby {
+		return fmt.Errorf("%w: the read began before it knew that the cluster is a standby", ErrHistoryLost)
 	}
-	var first when
-	if !m.Follower && len(keys) > 1 && !r.inOneShard(ctx, keys) { // the timestamp of an idle shard would be too old for the others
-		first.mode = wire.ReadLatest
+	if lag != 0 || (s.Missing == 0 && len(s.Silent) == 0) {
+		return nil
 	}
-	for attempt := 0; ; attempt++ {
-		g := r.getEach(ctx, keys, m, first)
-		if g.Standby && len(keys) > 1 {
-			return r.getBetweenSteps(ctx, keys, m, &g)
-		}
-		if g.Since.Version <= g.Until || len(keys) == 1 || (m.Follower && r.stillHold(ctx, keys, m, &g)) {
-			return g
-		}
-		r.catchUp(ctx, keys, m, &g)
-		lost := slices.ContainsFunc(g.Errs, func(err error) bool { return errors.Is(err, ErrHistoryLost) })
-		if !lost || attempt == exactProbes { // a later version needs less history
-			return g
-		}
+	keys := wire.SpanOf(key)
+	if bytes.Compare(end, key) > 0 {
+		keys.End = end
 	}
-}
-
-// inOneShard reports whether all keys seem to lie in one shard.
-func (r *Router) inOneShard(ctx context.Context, keys [][]byte) bool {
-	rt, err := r.Locate(ctx, keys[0])
-	return err == nil && !slices.ContainsFunc(keys, func(key []byte) bool { return !rt.Desc.Contains(key) })
-}
-
-// getEach reads each key once.
-func (r *Router) getEach(ctx context.Context, keys [][]byte, m ReadMode, w when) Gets {
-	op := wire.Op{Code: wire.OpGet}
-	if m.OneState() {
-		op.Flags = wire.FlagStamps
+	e := r.cache.at(key)
+	otherVoter := func(rep base.ReplicaDesc) bool { return rep.Role != base.RoleLearner && rep.Store != s.Missing }
+	if e != nil && slices.ContainsFunc(e.desc.Replicas, otherVoter) && !s.Silent.Meets(wire.Spans{keys}) {
+		return nil
 	}
-	m.Set(&op)
-	w.set(&op)
-	ops := make([]wire.Op, len(keys))
-	for i, key := range keys {
-		ops[i], ops[i].Key = op, key
-	}
-	g := Gets{Stamps: make([]wire.Stamps, len(keys)), Until: math.MaxUint64}
-	g.Answers, g.Errs = r.DoMany(ctx, ops)
-	for i := range g.Answers {
-		switch a := &g.Answers[i]; {
-		case g.Errs[i] != nil || !m.OneState():
-		case a.Code == wire.ConditionFailed:
-			g.Errs[i] = historyLost(a)
-		default:
-			g.Stamps[i] = a.CutStamps()
-			g.Standby = g.Standby || isStandby(a.Flags)
-			g.Until = min(g.Until, g.Stamps[i].Before)
-			if changed := cmp.Or(a.Arg, g.Stamps[i].Removed); changed > g.Since.Version {
-				g.Since.Version, g.Since.Issuer = changed, a.Node
-			}
-		}
-	}
-	return g
-}
-
-// catchUp repeats, at the version of the last change, those gets that are not known to hold there.
-func (r *Router) catchUp(ctx context.Context, keys [][]byte, m ReadMode, g *Gets) {
-	var behind [][]byte
-	var places []int
-	for i, key := range keys {
-		if g.Errs[i] == nil && g.Stamps[i].Before < g.Since.Version {
-			behind, places = append(behind, key), append(places, i)
-		}
-	}
-	again := r.getAt(ctx, behind, m, &g.Since)
-	for k, i := range places {
-		g.Answers[i], g.Errs[i], g.Stamps[i] = again.Answers[k], again.Errs[k], again.Stamps[k]
-	}
-	g.Until = g.Since.Version
-}
-
-// stillHold reads keys a second time, and reports whether none has changed. They then were all true between the two rounds. Unlike
-// catchUp, that needs no leader to send a value.
-func (r *Router) stillHold(ctx context.Context, keys [][]byte, m ReadMode, g *Gets) bool {
-	again := r.getEach(ctx, keys, m, when{})
-	for i := range keys {
-		version := g.Answers[i].Arg
-		cameAndWent := version == 0 && again.Stamps[i].Removed > g.Stamps[i].Before
-		if g.Errs[i] == nil && (again.Errs[i] != nil || again.Answers[i].Arg != version || cameAndWent) {
-			return false
-		}
-	}
-	return true
-}
-
-// getAt reads keys in a State.
-func (r *Router) getAt(ctx context.Context, keys [][]byte, m ReadMode, at *State) Gets {
-	past := r.pastOf(at)
-	g := r.getEach(ctx, keys, ReadMode{Expiry: true}, past.when)
-	for i := range g.Answers {
-		a := &g.Answers[i]
-		if g.Errs[i] == nil {
-			g.Errs[i] = past.check(keys[i], a.Lag, a.Flags)
-		}
-		plain := *a
-		switch expiry := plain.CutExpiry(); {
-		case g.Errs[i] != nil:
-		case a.Code != wire.OK || (expiry != 0 && expiry <= at.Due):
-			*a = wire.Answer{Code: wire.NotFound}
-		case !m.Expiry:
-			*a = plain
-		}
-	}
-	g.Since, g.Until = *at, at.Version
-	return g
+	return &Error{Op: wire.OpGet, Key: key, Kind: ErrUnavailable, Reason: errors.New("the shard did not respond when the transaction began")}
 }

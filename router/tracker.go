@@ -5,7 +5,6 @@ import (
 	"context"
 	"iter"
 	"runtime"
-	"slices"
 	"sync"
 	"time"
 	"weak"
@@ -27,14 +26,13 @@ type Tracker struct {
 	Conflicts bool
 
 	r     *Router
-	past  *Past // that has given the version, or nil
+	given bool // its State is that of a Past, and never changes
 	began time.Time
 	turn  chan struct{} // capacity 1: held during a read that may move the version
-	// standby says that the version lies between two steps of a standby. turn guards it.
-	standby bool
 
 	mu        sync.Mutex
-	when      when              // of the next read; its version is 0 before the first
+	state     State             // of the reads so far; its version is 0 before the first; changed only with turn
+	mode      wire.PastMode     // of the next read: ReadLatest while the version may move
 	versions  map[string]uint64 // of the keys in Reads, so that a key is listed once
 	counted   int               // reads in bytes
 	bytes     int
@@ -51,13 +49,13 @@ const repeatsPerRead = 8
 // NewTracker returns a Tracker without reads.
 func (r *Router) NewTracker() *Tracker {
 	return &Tracker{
-		r: r, began: time.Now(), turn: make(chan struct{}, 1), when: when{mode: wire.ReadLatest}, versions: make(map[string]uint64),
+		r: r, began: time.Now(), turn: make(chan struct{}, 1), mode: wire.ReadLatest, versions: make(map[string]uint64),
 	}
 }
 
 // NewTracker returns a Tracker that reads at the version of p.
 func (p *Past) NewTracker() *Tracker {
-	return &Tracker{r: p.r, past: p, began: p.began, when: p.when, versions: make(map[string]uint64)}
+	return &Tracker{r: p.r, given: true, began: p.began, state: p.State, mode: wire.ReadAt, versions: make(map[string]uint64)}
 }
 
 // Keep has the nodes keep the history of the Tracker's version until stop is called. They keep some seconds anyway.
@@ -82,7 +80,9 @@ func (t *Tracker) Version() uint64 { return t.next().at }
 func (t *Tracker) next() when {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.when
+	w := t.state.when()
+	w.mode = t.mode
+	return w
 }
 
 // Bytes returns the size of the conditions of the reads. After Forget it keeps its last value.
@@ -110,7 +110,7 @@ func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer
 		return reads, err
 	}, func(reads ReadSet) {
 		for _, rd := range reads {
-			t.Conflicts = t.Conflicts || (rd.lag == 0 && rd.Version != 0 && t.when.mode == wire.ReadAt)
+			t.Conflicts = t.Conflicts || (rd.lag == 0 && rd.Version != 0 && t.mode == wire.ReadAt)
 			if v, ok := t.versions[string(rd.Key)]; !t.forgot && (!ok || v != rd.Version) {
 				t.Reads, t.versions[string(rd.Key)] = append(t.Reads, rd), rd.Version
 			}
@@ -140,30 +140,29 @@ func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.
 
 // read calls fetch until its reads hold at the Tracker's version, and then add, with mu held.
 func (t *Tracker) read(ctx context.Context, fetch func(when) (ReadSet, error), add func(ReadSet)) error {
-	if t.past == nil {
+	if !t.given {
 		t.turn <- struct{}{}
 		defer func() { <-t.turn }()
 	}
 	w := t.next()
 	fresh, err := fetch(w)
-	again, meetsStandby := false, t.past == nil && !t.standby && fresh.onStandby()
+	again, meetsStandby := false, !t.given && !t.state.Standby && fresh.onStandby()
 	if err == nil && meetsStandby {
 		w, err = t.fixOnStandby(ctx, w, fresh)
 		again = true
 	} else if err == nil && w.mode == wire.ReadLatest {
-		w, again, err = t.choose(ctx, w, fresh)
+		w, again, err = t.advance(ctx, w, fresh)
 	}
 	if again && err == nil {
-		fresh, err = fetch(when{wire.ReadAt, w.at, w.issuer})
+		fresh, err = fetch(when{mode: wire.ReadAt, at: w.at, issuer: w.issuer})
 	}
 	if err != nil {
 		return err
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.when = w
-	if meetsStandby {
-		t.standby = true
+	if !t.given {
+		t.mode, t.state.Version, t.state.Issuer, t.state.Standby = w.mode, w.at, w.issuer, t.state.Standby || meetsStandby
 	}
 	for i := range fresh {
 		err = cmp.Or(err, t.noteLocked(&fresh[i]))
@@ -172,22 +171,17 @@ func (t *Tracker) read(ctx context.Context, fetch func(when) (ReadSet, error), a
 	return err
 }
 
-// choose returns the version for some fresh reads and the earlier ones, and whether the fresh ones must be read again at that version.
-func (t *Tracker) choose(ctx context.Context, w when, fresh ReadSet) (_ when, again bool, err error) {
-	changed := uint64(0)
-	for i := range fresh {
-		changed = max(changed, fresh[i].changed())
-	}
-	if len(fresh) == 0 || (w.at != 0 && changed <= w.at) {
+// advance returns the version for some fresh reads and the earlier ones, and whether the fresh ones must be read again at that version.
+func (t *Tracker) advance(ctx context.Context, w when, fresh ReadSet) (_ when, again bool, err error) {
+	all := overlapOf(fresh)
+	if len(fresh) == 0 || (w.at != 0 && all.since.at <= w.at) {
 		return w, false, nil
 	}
-	byVersion := func(a, b Read) int { return cmp.Compare(a.Stamps.Before, b.Stamps.Before) }
-	to := slices.MinFunc(fresh, byVersion)
-	again = changed > to.Stamps.Before
+	later := all.until.latest()
+	again = all.since.at > all.until.at
 	if again {
-		to = slices.MaxFunc(fresh, byVersion)
+		later = all.latest.latest()
 	}
-	later := when{wire.ReadLatest, to.Stamps.Before, to.node}
 	holds := false
 	if earlier, ok := t.repeatable(); ok {
 		holds, err = t.r.readAgain(ctx, earlier, later, w.at)
@@ -215,17 +209,17 @@ func (t *Tracker) repeatable() (_ ReadSet, ok bool) {
 func (t *Tracker) noteLocked(rd *Read) error {
 	now := time.Now() // the monotonic clock misses a suspension, and the wall clock may be set back
 	old := rd.lag.Age() > max(now.Sub(t.began), now.Round(0).Sub(t.began))
-	if t.past == nil {
+	if !t.given {
 		t.young = t.young || !old
 		return nil
 	}
-	t.young = t.young || (!old && rd.changed() > t.past.earlier)
+	t.young = t.young || (!old && rd.changed() > t.state.earlier)
 	if e := t.r.cache.at(rd.Key); e != nil && (t.shard == 0 || t.shard == e.desc.Shard) && rd.flags&wire.FlagUnordered == 0 {
 		t.shard = e.desc.Shard
 	} else {
 		t.unordered = true
 	}
-	return t.past.check(rd.Key, rd.lag, rd.flags)
+	return t.r.check(&t.state, rd.Key, rd.End, rd.lag, rd.flags)
 }
 
 // Confirm reports whether a run without a commit is strictly serializable. The state at a version may have a write, and lack an
@@ -233,14 +227,14 @@ func (t *Tracker) noteLocked(rd *Read) error {
 // from one shard of a Past that has kept the order of real time. Otherwise Confirm repeats the reads.
 func (t *Tracker) Confirm(ctx context.Context) (bool, error) {
 	switch {
-	case !t.young, t.past != nil && !t.unordered:
+	case !t.young, t.given && !t.unordered:
 		return true, nil
 	case t.forgot:
 		return false, nil
 	}
 	reads := t.Reads.WithoutGuards()
-	if len(reads) == 0 || (len(reads) == 1 && (t.past == nil || reads[0].End == nil)) {
+	if len(reads) == 0 || (len(reads) == 1 && (!t.given || reads[0].End == nil)) {
 		return true, nil
 	}
-	return t.r.readAgain(ctx, reads, when{wire.ReadLatest, t.when.at, t.when.issuer}, t.when.at)
+	return t.r.readAgain(ctx, reads, t.state.when().latest(), t.state.Version)
 }

@@ -1,35 +1,265 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"iter"
 	"math"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// How a Past gets its version (T12). An acknowledged write is in the logs of a quorum. So the highest timestamp of all nodes but one
-// includes it, unless that node is the only voter of its shard. If more nodes are missing, or the range has fewer shards than a large
-// cluster has nodes, the leaders of the shards are probed instead.
+// How a read gets its State (docs/design/atomic.md#choosing-the-version). Every version begins as a choice, from one of three sources:
+//
+//   - The nodes. An acknowledged write is in the logs of a quorum. So the highest timestamp of all nodes but one includes it, unless that
+//     node is the only voter of its shard (T12).
+//   - Probes of the leaders, if more nodes are missing, or if the range has fewer shards than a large cluster has nodes.
+//   - The results of reads of the present, which the caller needs anyway. Such a version needs no floors: its reader has all its rows
+//     before it responds, stays in one shard, or confirms its reads at the end.
+//
+// The first two also tell the lowest floor of the shards: they give later writes higher versions than that. finish then applies the
+// rules. On a standby, the version must lie between two steps. And no shard may be left with a floor below it (T24).
+//
+// Suppose that n1 has just been elected, so its versions run ahead of the clocks, and a scan takes the version 104 from it. If n2 kept
+// its floor of 100, a program could store an order on n1 at 105, and then its payment on n2 at 101. The scan would have only the payment.
 
 const (
 	// fewNodes is the size of a cluster up to which all nodes are asked, whatever the range.
 	fewNodes = 32
-	// patience is how long a Past waits for nodes or shards that it may not need.
+	// patience is how long a choice waits for nodes or shards that it may not need.
 	patience = time.Second
 	// silenceGrace is the least wait for the last nodes, or in Responding for a shard, after the last response of another.
 	silenceGrace = 50 * time.Millisecond
-	// waitPerProbe is how long a Past waits for late nodes to save one probe. Otherwise a short delay could cause thousands.
+	// waitPerProbe is how long a choice waits for late nodes to save one probe. Otherwise a short delay could cause thousands.
 	waitPerProbe = time.Millisecond
-	// exactProbes is how often an exact Past looks for an instant without locks.
+	// exactProbes is how often the choice of an exact State looks for an instant without locks.
 	exactProbes = 3
 )
+
+// Need says what a reader needs of its State, beyond the writes that were acknowledged before.
+type Need uint8
+
+const (
+	// Shareable is for a version that users see, and may pass to StateAt or OpenPastAt.
+	Shareable Need = 1 << iota
+	// Confirmable takes a further round trip, so that Tracker.Confirm seldom has to repeat the reads.
+	Confirmable
+	// Exact accepts only a state that was the present one at an instant, which the spans can have if they lie in one shard.
+	Exact
+
+	// askLeader takes the version of keys in one shard from its leader alone. The shard's own timestamp needs no ceiling.
+	askLeader
+)
+
+// choice is a State that is being chosen.
+type choice struct {
+	State
+	r       *Router
+	spans   wire.Spans
+	need    Need
+	began   time.Time
+	nodes   []base.StoreID // that may lead the spans, and have their history; see nodesToAsk
+	floor   uint64         // all later writes of the spans get higher versions
+	visible uint64         // the lowest wire.NodeTime.Visible, if all nodes have responded
+}
+
+func (r *Router) newChoice(spans wire.Spans) *choice {
+	return &choice{Span: spans.Hull(), r: r, spans: spans, began: time.Now(), floor: math.MaxUint64}
+}
+
+// FindState returns a State of a span. The nodes keep its history for wire.ProbeKeeps. Errors are *Error, or that of ctx.
+func (r *Router) FindState(ctx context.Context, span wire.Span, need Need) (State, error) {
+	c, err := r.choose(ctx, wire.Spans{span}, need|askLeader)
+	return c.State, err
+}
+
+// StateAt is FindState for the version of a Shareable State. Both then have the same rows.
+func (r *Router) StateAt(ctx context.Context, span wire.Span, version uint64) (State, error) {
+	c, err := r.chooseAt(ctx, wire.Spans{span}, version)
+	return c.State, err
+}
+
+func (r *Router) chooseAt(ctx context.Context, spans wire.Spans, version uint64) (*choice, error) {
+	c, err := r.choose(ctx, spans, 0) // a node with a slow clock needs to know who can confirm the version
+	c.Version, c.Due, c.earlier, c.Missing, c.Silent = version, min(c.Due, dueOf(version)), wire.NoChange, 0, nil
+	return c, err
+}
+
+// choose finds a version that includes every write of some spans that was acknowledged before the call.
+func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choice, error) {
+	c := r.newChoice(spans)
+	c.need = need
+	var err error
+	switch {
+	case need&Exact != 0 && len(spans) > 0:
+		err = c.fromInstant(ctx)
+	case need&askLeader != 0 && !r.hasShards(ctx, spans, 2):
+		err = c.fromLeader(ctx)
+	case c.suitsNodes(ctx):
+		if !c.fromNodes(ctx) {
+			err = c.fromProbes(ctx, true)
+		}
+	default:
+		err = c.fromProbes(ctx, true)
+		if errors.Is(err, ErrDenied) && c.fromNodes(ctx) { // a timestamp needs no grant
+			err = nil
+		}
+	}
+	if e, ok := errors.AsType[*Error](err); ok {
+		e.Key = c.Span.Start // the caller may have no right to know where a shard begins
+	}
+	if err != nil {
+		return c, err
+	}
+	if need&Confirmable != 0 {
+		c.findEarlier(ctx)
+	}
+	if need&Shareable != 0 {
+		c.Version = withDue(c.Version, c.Due)
+	}
+	err = c.finish(ctx)
+	if need&Shareable != 0 {
+		c.Due = min(c.Due, dueOf(c.Version))
+	}
+	return c, err
+}
+
+// finish applies the rules that hold for every State. Errors are *Error.
+func (c *choice) finish(ctx context.Context) error {
+	c.Version = max(c.Version, 1)
+	if err := c.avoidStep(ctx); err != nil {
+		return err
+	}
+	if c.Version > c.floor {
+		c.raiseFloors(ctx)
+	}
+	return nil
+}
+
+// raiseFloors has all nodes give higher versions to their later writes (T24). It gives a silent node up once its clock has passed the
+// version, or else after a time that outlasts its leases. Those who elect its successors pass their floors on.
+func (c *choice) raiseFloors(ctx context.Context) nodeTimes {
+	op := wire.Renewal{Reader: rand.Uint64() | 1, Version: c.Version, End: true}.Op() // it keeps no history
+	op.Issuer = c.Issuer
+	ahead := wire.TimeOf(max(c.Version, c.Due)).Sub(wire.TimeOf(c.Due))
+	return c.askNodes(ctx, op, max(min(ahead+clock.Precision, patience)-time.Since(c.began), silenceGrace))
+}
+
+func (c *choice) nodesToAsk(ctx context.Context) []base.StoreID {
+	if c.nodes == nil {
+		c.nodes = c.r.nodesOf(ctx, c.spans)
+	}
+	return c.nodes
+}
+
+// suitsNodes reports whether asking all nodes is cheap enough.
+func (c *choice) suitsNodes(ctx context.Context) bool {
+	n := len(c.r.members())
+	return n <= fewNodes || c.r.hasShards(ctx, c.spans, n)
+}
+
+// fromNodes takes the version from the timestamps of all nodes, and reports whether enough of them have given one.
+func (c *choice) fromNodes(ctx context.Context) bool {
+	nodes := c.r.members()
+	if len(nodes) == 0 {
+		return false
+	}
+	c.nodes = nodes
+	t := c.askNodes(ctx, wire.TimestampOp(), silenceGrace)
+	if len(t.missing) == len(nodes) || len(t.missing) > 1 || t.LastPeer > slices.Max(nodes) {
+		c.nodes = nil
+		return false
+	}
+	c.Silent = nil // of probes that have failed
+	c.takeTimes(t)
+	if len(t.missing) == 1 {
+		c.Missing = t.missing[0]
+	}
+	return true
+}
+
+func (c *choice) takeTimes(t nodeTimes) {
+	c.Version, c.Issuer, c.Due, c.Standby = max(c.Version, t.Logged), t.issuer, t.Wall, c.Standby || t.standby
+	c.floor, c.visible = t.floor, t.Visible
+}
+
+// nodeTimes sums up the responses of the nodes. It has their highest Logged, Trusted and LastPeer, and their lowest Wall and Visible.
+type nodeTimes struct {
+	wire.NodeTime
+	issuer  uint32 // has given Trusted
+	floor   uint64 // the lowest
+	standby bool
+	missing []base.StoreID // if there are any, floor and Visible are 0
+}
+
+// askNodes sends a request of the mode Timestamp to the nodes. It waits for the last ones at least for grace, and not at all for one that
+// has been silent a moment ago.
+func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) nodeTimes {
+	type response struct {
+		outcome
+		node base.StoreID
+	}
+	nodes, raises := c.nodesToAsk(ctx), op.At != 0
+	all := nodeTimes{Wall: math.MaxUint64, Visible: math.MaxUint64, floor: math.MaxUint64, missing: slices.Clone(nodes)}
+	began, responses, pending := time.Now(), make(chan response, len(nodes)), 0
+	skipped := slices.IndexFunc(nodes, c.r.shunned.has)
+	for i, node := range nodes {
+		if i != skipped || len(nodes) == 1 {
+			pending++
+			c.r.askTime(ctx, node, op, func(a wire.Answer, err error) { responses <- response{outcome{a, err}, node} })
+		} else if raises {
+			c.r.askTime(ctx, node, op, func(wire.Answer, error) {})
+		}
+	}
+	silence := time.NewTimer(patience)
+	defer silence.Stop()
+	for pending > 0 {
+		select {
+		case res := <-responses:
+			pending--
+			if res.err == nil && all.add(res.node, &op, &res.answer) && 2*len(all.missing) <= len(nodes) {
+				silence.Reset(grace + 2*time.Since(began))
+			}
+		case <-ctx.Done():
+			pending, all.missing = 0, nodes // the probes or the first read report it
+		case <-silence.C:
+			waited, one := time.Since(began), len(all.missing) == 1
+			if !one && !raises && waited < patience && c.r.hasShards(ctx, c.spans, int(waited/waitPerProbe)) {
+				silence.Reset(silenceGrace)
+				continue
+			}
+			if one && raises {
+				c.r.shunned.add(all.missing[0])
+			}
+			pending = 0
+		}
+	}
+	if len(all.missing) > 0 {
+		all.floor, all.Visible = 0, 0
+	}
+	return all
+}
+
+// add takes the response of a node to op, and reports whether it has a timestamp.
+func (all *nodeTimes) add(node base.StoreID, op *wire.Op, a *wire.Answer) bool {
+	t, ok := wire.NodeTimeOf(a)
+	if !ok {
+		return false
+	}
+	if t.Trusted > all.Trusted {
+		all.Trusted, all.issuer = t.Trusted, uint32(node)
+	}
+	all.Logged, all.LastPeer = max(all.Logged, t.Logged), max(all.LastPeer, t.LastPeer)
+	all.Wall, all.Visible = min(all.Wall, t.Wall), min(all.Visible, t.Visible)
+	all.floor, all.standby = min(all.floor, t.FloorAfter(op)), all.standby || isStandby(a.Flags)
+	all.missing = slices.DeleteFunc(all.missing, func(n base.StoreID) bool { return n == node })
+	return true
+}
 
 func (r *Router) members() []base.StoreID {
 	if d, ok := r.cfg.Directory.(MemberDirectory); ok {
@@ -43,97 +273,6 @@ func (r *Router) askTime(ctx context.Context, node base.StoreID, op wire.Op, don
 	r.cfg.Sender.Send(ctx, node, &op, done)
 }
 
-// findVersion sets the version, and returns the nodes that have the history.
-func (p *Past) findVersion(ctx context.Context, spans wire.Spans, exact bool) (nodes []base.StoreID, err error) {
-	if exact && len(spans) > 0 {
-		if err := p.probeExactly(ctx, wire.Span{Start: spans[0].Start, End: spans[len(spans)-1].End}); err != nil {
-			return nil, err
-		}
-		return p.r.nodesOf(ctx, spans), nil
-	}
-	nodes = p.r.members()
-	if len(nodes) <= fewNodes || p.r.hasShards(ctx, spans, len(nodes)) {
-		if p.askNodes(ctx, nodes, wire.TimestampOp(), spans) {
-			return nodes, nil
-		}
-	}
-	*p = Past{r: p.r, began: p.began}
-	_, p.silent, err = p.r.probeShards(ctx, spans, patience, func(a *wire.Answer) { p.take(a) })
-	return p.r.nodesOf(ctx, spans), err
-}
-
-// askNodes takes the version from the timestamps of all nodes, and reports whether enough of them have given one. The caller
-// probes the spans otherwise. They may be nil.
-func (p *Past) askNodes(ctx context.Context, nodes []base.StoreID, op wire.Op, spans wire.Spans) bool {
-	type response struct {
-		outcome
-		node base.StoreID
-	}
-	began, responses := time.Now(), make(chan response, len(nodes))
-	missing, pending := slices.Clone(nodes), 0
-	skipped := slices.IndexFunc(nodes, p.r.shunned.has)
-	for i, node := range nodes {
-		if i != skipped || len(nodes) == 1 {
-			pending++
-			p.r.askTime(ctx, node, op, func(a wire.Answer, err error) { responses <- response{outcome{a, err}, node} })
-		}
-	}
-	silence := time.NewTimer(patience)
-	defer silence.Stop()
-	all := wire.NodeTime{Ceiling: math.MaxUint64, Visible: math.MaxUint64}
-	for pending > 0 {
-		var res response
-		select {
-		case res = <-responses:
-			pending--
-		case <-ctx.Done():
-			return false // the probes report it
-		case <-silence.C:
-			waited := time.Since(began)
-			if len(missing) == 1 {
-				p.r.shunned.add(missing[0])
-			} else if waited < patience && p.r.hasShards(ctx, spans, int(waited/waitPerProbe)) {
-				silence.Reset(silenceGrace)
-				continue
-			}
-			pending = 0
-			continue
-		}
-		t, ok := wire.NodeTimeOf(&res.answer)
-		if res.err != nil || !ok {
-			continue
-		}
-		if t.Trusted > all.Trusted {
-			all.Trusted, p.when.issuer = t.Trusted, uint32(res.node)
-		}
-		p.Version, all.LastPeer = max(p.Version, t.Logged), max(all.LastPeer, t.LastPeer)
-		p.noteDue(t.Wall)
-		p.noteStandby(&res.answer)
-		all.Ceiling, all.Visible = min(all.Ceiling, t.Ceiling), min(all.Visible, t.Visible)
-		missing = slices.DeleteFunc(missing, func(n base.StoreID) bool { return n == res.node })
-		if 2*len(missing) <= len(nodes) {
-			silence.Reset(silenceGrace + 2*time.Since(began))
-		}
-	}
-	switch {
-	case len(missing) == len(nodes), len(missing) > 1, all.LastPeer > slices.Max(nodes):
-		return false
-	case len(missing) == 1:
-		p.missing = missing[0]
-	default:
-		p.ceiling, p.visible = all.Ceiling, all.Visible
-	}
-	return true
-}
-
-// followTime moves a version that is behind the nodes' clocks up to their last whole second. An idle shard without a ceiling then logs at
-// most one entry a second. The versions of scans are never shown, and need none of this.
-func (p *Past) followTime() {
-	if second := p.due - p.due%wire.StampSecond; p.Version < second {
-		p.Version = second - 1
-	}
-}
-
 // findEarlier tells Tracker.Confirm which writes have happened before every write that the state lacks (T23).
 //
 // Suppose that the state has a write W that is still in flight, and lacks a write X in another shard. X is acknowledged, and a third client
@@ -143,164 +282,137 @@ func (p *Past) followTime() {
 //
 // A version far ahead of the clocks, as after an election or a jump of most clocks, only counts writes. A node that has counted fewer
 // would vouch for none of the recent ones. So a round between the two raises the floors of all nodes.
-func (p *Past) findEarlier(ctx context.Context, nodes []base.StoreID) {
-	const precision = wire.StampSecond / 10 // by which clocks may differ and still agree
-	raise := func(version uint64) (round Past) {
-		round.r = p.r
-		op := wire.Renewal{Reader: rand.Uint64() | 1, Version: version, End: true}.Op() // it keeps no history
-		round.askNodes(ctx, nodes, op, nil)
-		return round
-	}
-	visible := p.visible
-	if visible != 0 && p.Version > p.due+precision {
-		visible = raise(min(p.Version, p.ceiling)).visible // above its ceiling, a node may not trust the version, and then raises nothing
+func (c *choice) findEarlier(ctx context.Context) {
+	c.Version = max(c.Version, 1)
+	visible := c.visible
+	if visible != 0 && wire.TimeOf(c.Version).Sub(wire.TimeOf(c.Due)) > clock.Precision {
+		visible = c.raiseFloors(ctx).Visible
 	}
 	if visible == 0 {
 		return
 	}
-	if last := raise(p.Version); last.visible != 0 {
-		p.earlier = visible
-		p.Version, p.when.issuer = max(p.Version, last.Version), last.when.issuer
+	if last := c.raiseFloors(ctx); last.Visible != 0 {
+		c.takeTimes(last)
+		c.earlier = visible
 	}
 }
 
-// take raises the version by the response to a probe.
-func (p *Past) take(a *wire.Answer) wire.Probe {
-	found, _ := wire.ProbeOf(a.Payload)
-	p.noteDue(found.Due)
-	p.noteStandby(a)
-	if version := max(found.High, found.Logged); version > p.Version {
-		p.Version, p.when.issuer = version, a.Node
+// fromLeader is fromProbes for keys that seem to lie in one shard.
+func (c *choice) fromLeader(ctx context.Context) error {
+	if c.Span.MeetsKeyspaceRoot() {
+		// A node keeps the changes of these keys only while it has a reader. So every replica must know of this one before its
+		// version is chosen. One that does not respond only lacks the history.
+		c.askNodes(ctx, wire.TimestampOp(), silenceGrace)
 	}
+	return c.fromProbes(ctx, false)
+}
+
+// fromProbes takes the version from the leaders of the spans. With wholeNodes, it also includes what they have logged in other shards.
+func (c *choice) fromProbes(ctx context.Context, wholeNodes bool) (err error) {
+	probe := wire.ProbeOp(c.need&Shareable != 0) // such a version follows the clocks
+	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, patience, func(a *wire.Answer) { c.takeProbe(a, wholeNodes) })
+	if len(c.Silent) > 0 {
+		c.floor = 0
+	}
+	return err
+}
+
+func (c *choice) takeProbe(a *wire.Answer, wholeNode bool) wire.Probe {
+	found, _ := wire.ProbeOf(a.Payload)
+	version := found.High
+	if wholeNode {
+		version = max(version, found.Logged)
+	}
+	if version >= c.Version {
+		c.Version, c.Issuer = version, a.Node
+	}
+	c.Due, c.Standby = min(cmp.Or(c.Due, found.Due), found.Due), c.Standby || isStandby(a.Flags)
+	c.floor = min(c.floor, max(found.High, found.Floor))
 	return found
 }
 
-func (p *Past) probeExactly(ctx context.Context, span wire.Span) error {
-	if p.r.hasShards(ctx, wire.Spans{span}, 2) {
+// fromInstant takes the version of the one shard of the spans, at an instant at which no lock was in the way.
+func (c *choice) fromInstant(ctx context.Context) error {
+	if c.r.hasShards(ctx, wire.Spans{c.Span}, 2) {
 		return ErrUnsettled
 	}
-	span, _ = span.Shortened()
+	span, _ := c.Span.Shortened()
+	probe := wire.ProbeOp(false)
+	probe.Key, probe.Value = span.Start, span.End
 	for range exactProbes {
-		a, err := p.r.Do(ctx, wire.Op{Code: wire.OpScan, Key: span.Start, Value: span.End, Past: wire.PastProbe})
-		switch found := p.take(&a); {
-		case errors.Is(err, ErrCrossShard), p.standby:
+		a, err := c.r.Do(ctx, probe)
+		switch found := c.takeProbe(&a, false); {
+		case errors.Is(err, ErrCrossShard), c.Standby:
 			return ErrUnsettled
 		case err != nil:
 			return err
 		case found.Settled == found.High:
-			p.Version, p.Exact, p.earlier = found.High, true, wire.NoChange
+			c.Version, c.Due, c.floor, c.earlier = found.High, found.Due, found.High, wire.NoChange
 			return nil
 		}
 	}
 	return ErrUnsettled
 }
 
-// Responding probes the shards of some spans, and returns the spans without those shards that take much longer than the others. It fails
-// with an *Error, or with the error of ctx.
-func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, error) {
-	responding, _, err := r.probeShards(ctx, spans, silenceGrace, func(*wire.Answer) {})
-	return responding, err
+// fromOpening returns the State of the first page of a span in one shard. Its version is applied, so the shard's floor has reached it.
+func fromOpening(span wire.Span, p *page) State {
+	return State{Span: span, Version: p.opening.Version, Due: p.opening.Due, Issuer: p.node}
 }
 
-var errSilence = errors.New("no further shard responds")
-
-// probeShards probes the shards of some spans, and calls found with one response at a time. It gives the others up when none has
-// responded for a while.
-func (r *Router) probeShards(
-	ctx context.Context, spans wire.Spans, grace time.Duration, found func(*wire.Answer),
-) (responding, silent wire.Spans, err error) {
-	var pieces []wire.Span
-	for rt, err := range r.piecesOf(ctx, spans) {
-		if err != nil {
-			return nil, nil, err
-		}
-		pieces = append(pieces, rt.Span)
-	}
-	ctx, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	silence := time.AfterFunc(math.MaxInt64, func() { end(errSilence) }) // each response sets it
-	defer silence.Stop()
-
-	var mu sync.Mutex
-	var slowest time.Duration
-	var probes sync.WaitGroup
-	slots := make(chan struct{}, inFlight)
-	probe := func(rest wire.Span) (start []byte) { // the shard may have been split
-		req := request{clip: true, lo: rest.Start, hi: rest.End}
-		r.prepare(ctx, &req, wire.Op{Code: wire.OpScan, Key: rest.Start, Value: rest.End, Past: wire.PastProbe})
-		r.run(ctx, &req)
-		defer r.release(&req)
-		mu.Lock()
-		defer mu.Unlock()
-		if req.err != nil {
-			end(req.err)
-			silent = append(silent, rest)
-			return rest.End
-		}
-		found(&req.answer)
-		responding = append(responding, wire.Span{Start: rest.Start, End: req.call.op.Value})
-		slowest = max(slowest, time.Since(req.start))
-		silence.Reset(grace + 2*slowest)
-		return req.call.op.Value
-	}
-	for _, rest := range pieces {
-		slots <- struct{}{}
-		probes.Go(func() {
-			for rest.Contains(rest.Start) {
-				rest.Start = probe(rest)
-			}
-			<-slots
-		})
-	}
-	probes.Wait()
-	if err := context.Cause(ctx); err != nil && !errors.Is(err, errSilence) {
-		return nil, nil, err
-	}
-	return wire.Union(responding), wire.Union(silent), nil
+// overlap finds a version for reads of the present. Each holds from its last change up to its Stamps.Before.
+type overlap struct {
+	since  when // the last change of any
+	until  when // the lowest Before
+	latest when // the highest Before or change
+	reads  int
 }
 
-// shardPiece is the part of a span that lies in one shard.
-type shardPiece struct {
-	wire.Span
-	desc *base.Descriptor
+func (o *overlap) add(rd *Read) {
+	changed, before := when{at: rd.changed(), issuer: rd.node}, when{at: rd.Stamps.Before, issuer: rd.node}
+	if changed.at > o.since.at {
+		o.since = changed
+	}
+	if o.reads == 0 || before.at < o.until.at {
+		o.until = before
+	}
+	if at := max(before.at, changed.at); at > o.latest.at {
+		o.latest = when{at: at, issuer: rd.node}
+	}
+	o.reads++
 }
 
-// piecesOf iterates over the parts of some spans that lie in the shards that are known now.
-func (r *Router) piecesOf(ctx context.Context, spans wire.Spans) iter.Seq2[shardPiece, error] {
-	return func(yield func(shardPiece, error) bool) {
-		for _, span := range spans {
-			var part wire.Span
-			for rest, _ := span.Shortened(); rest.Contains(rest.Start); rest.Start = part.End {
-				rt, err := r.Locate(ctx, rest.Start)
-				if err == nil {
-					part, _ = rest.Within(rest.Start, rt.Desc.End)
-				}
-				if !yield(shardPiece{part, rt.Desc}, err) || err != nil {
-					return
-				}
-			}
-		}
+func overlapOf(reads ReadSet) (o overlap) {
+	for i := range reads {
+		o.add(&reads[i])
 	}
+	return o
 }
 
-// hasShards reports whether some spans have at least n pieces.
-func (r *Router) hasShards(ctx context.Context, spans wire.Spans, n int) bool {
-	for range r.piecesOf(ctx, spans) {
-		n--
-		if n == 0 {
-			return true
-		}
-	}
-	return false
+// betweenSteps returns a State of a standby that is a state of its source, and has the writes that some reads have found. Errors are *Error.
+func (r *Router) betweenSteps(ctx context.Context, reads ReadSet) (State, error) {
+	c, latest := r.newChoice(reads.Spans()), overlapOf(reads).latest
+	c.Version, c.Issuer, c.Standby = latest.at, latest.issuer, true
+	err := c.finish(ctx)
+	return c.State, err
 }
 
-// nodesOf returns the nodes that are known to have replicas of some spans.
-func (r *Router) nodesOf(ctx context.Context, spans wire.Spans) (nodes []base.StoreID) {
-	for piece, err := range r.piecesOf(ctx, spans) {
-		for i := 0; err == nil && i < len(piece.desc.Replicas); i++ {
-			nodes = append(nodes, piece.desc.Replicas[i].Store)
-		}
+// A Shareable version has to tell its State.Due, because another reader gets nothing else. The two are mostly in the same millisecond,
+// but the version may run seconds ahead. A choice is free to raise its version a little. So the lowest bits are set to the square root
+// of that distance in milliseconds, rounded up. Their highest value stands for any greater distance, and hides no row.
+const dueBits = 1<<7 - 1
+
+// withDue returns the next version that is not behind a time, and whose dueOf is not after it.
+func withDue(version, due uint64) uint64 {
+	version = max(version, max(due, dueBits+1)-(dueBits+1))
+	distance := max(wire.TimeOf(version+dueBits).Sub(wire.TimeOf(due)).Milliseconds()+1, 0)
+	root := min(uint64(math.Ceil(math.Sqrt(float64(distance)))), dueBits)
+	return version + (root-version)&dueBits
+}
+
+func dueOf(version uint64) uint64 {
+	root := version & dueBits
+	if root == dueBits {
+		return 0
 	}
-	slices.Sort(nodes)
-	return slices.Compact(nodes)
+	return wire.StampAt(wire.TimeOf(version).Add(time.Duration(1-int64(root*root)) * time.Millisecond))
 }

@@ -22,8 +22,14 @@ type timestamps struct {
 	silent      []base.StoreID
 	silentShard base.ShardID
 	lastPeer    base.StoreID
+	due, floor  uint64 // of probes
 
-	asked, probes atomic.Int64
+	asked, probes, raised atomic.Int64
+}
+
+func raisesOnly(op *wire.Op) bool {
+	renewal, _ := wire.RenewalOf(op)
+	return renewal.End
 }
 
 func (s *timestamps) Members() (ids []base.StoreID) {
@@ -38,12 +44,15 @@ func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done 
 	switch {
 	case slices.Contains(s.silent, to), s.silentShard != 0 && op.Shard == s.silentShard:
 		return
+	case op.Past == wire.Timestamp && raisesOnly(op):
+		s.raised.Add(1)
+		a.Payload = wire.NodeTime{Trusted: op.At}.Encode()
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
 		a.Payload = wire.NodeTime{Logged: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
 	case op.Past == wire.PastProbe:
 		s.probes.Add(1)
-		a.Payload = wire.Probe{Settled: 1000, High: 1000, Logged: 1}.Encode()
+		a.Payload = wire.Probe{Settled: 1000, High: 1000, Logged: 1, Due: s.due, Floor: s.floor}.Encode()
 	default:
 		a.Payload = wire.Stamps{Before: op.At}.Append(nil)
 	}
@@ -60,7 +69,7 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 		most          time.Duration
 	}{
 		"all nodes":              {&timestamps{nodes: 3}, 30, 3, 0, 0},
-		"all nodes but one":      {&timestamps{nodes: 3, silent: []base.StoreID{3}}, 20, 2, 0, silenceGrace},
+		"all nodes but one":      {&timestamps{nodes: 3, silent: []base.StoreID{3}}, 20, 2, 0, 2 * silenceGrace},
 		"two nodes are silent":   {&timestamps{nodes: 5, silent: []base.StoreID{4, 5}}, 1000, 3, 2, silenceGrace},
 		"a node is unknown":      {&timestamps{nodes: 3, lastPeer: 4}, 1000, 3, 2, 0},
 		"few shards, many nodes": {&timestamps{nodes: 1000}, 1000, 0, 2, 0},
@@ -68,10 +77,13 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s, began := c.cluster, time.Now()
 			s.world = newWorld(0, 1)
-			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), AnyPast))(t)
+			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), 0))(t)
 			defer p.Close()
 			if took := time.Since(began); p.Version != c.version || s.asked.Load() != c.asked || s.probes.Load() != c.probes || took > c.most {
 				t.Errorf("%s: version %d from %d nodes and %d probes, after %s", name, p.Version, s.asked.Load(), s.probes.Load(), took)
+			}
+			if raises := s.probes.Load() == 0; (s.raised.Load() > 0) != raises { // all shards have the same timestamp
+				t.Errorf("%s: %d nodes have raised their floors", name, s.raised.Load())
 			}
 			testutil.Result(p.Get(t.Context(), [][]byte{key(0), key(1)}))(t)
 		})
@@ -96,7 +108,7 @@ func TestLateNodesCauseNoProbesOfManyShards(t *testing.T) {
 			splits[i] = i + 1
 		}
 		s := &farAway{timestamps{world: newWorld(0, splits...), nodes: 5}}
-		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0]))(t)
+		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], 0))(t)
 		if state.Version != 50 || s.probes.Load() != 0 {
 			t.Errorf("version %d after %d probes", state.Version, s.probes.Load())
 		}
@@ -115,6 +127,9 @@ func (s *elected) Send(_ context.Context, to base.StoreID, op *wire.Op, done fun
 	if to == 1 {
 		t.Logged, t.Trusted = s.ceiling+1, s.ceiling+1
 	}
+	if op.Issuer == 1 {
+		t.Trusted = s.ceiling + 1
+	}
 	if op.At <= t.Trusted {
 		s.floors[to] = max(s.floors[to], op.At)
 	}
@@ -126,10 +141,10 @@ func TestAPastReliesOnlyOnFloorsThatAllNodesHaveRaised(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &elected{wall: 100 * wire.StampSecond, ceiling: 104 * wire.StampSecond, floors: map[base.StoreID]uint64{}}
 		s.world, s.nodes = newWorld(0, 1), 4
-		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), ConfirmablePast))(t)
+		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Confirmable))(t)
 		defer p.Close()
 		for _, node := range s.Members() {
-			if p.earlier != s.ceiling || s.floors[node] < p.earlier {
+			if p.earlier != s.ceiling || s.floors[node] < p.Version {
 				t.Errorf("writes up to %d count as old, with the ceiling %d and the floor %d at %s", p.earlier, s.ceiling, s.floors[node], node)
 			}
 		}
@@ -154,7 +169,7 @@ func (s *busy) Send(_ context.Context, to base.StoreID, _ *wire.Op, done func(wi
 func TestOnlyWritesThatWereVisibleBeforeTheVersionWasChosenCountAsEarlier(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &busy{timestamps{world: newWorld(0, 1), nodes: 3}, 100}
-		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), ConfirmablePast))(t)
+		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Confirmable))(t)
 		defer p.Close()
 		if p.earlier != 100 || p.Version != 106 {
 			t.Errorf("writes up to %d count as earlier than the version %d", p.earlier, p.Version)
@@ -162,11 +177,74 @@ func TestOnlyWritesThatWereVisibleBeforeTheVersionWasChosenCountAsEarlier(t *tes
 	})
 }
 
+func TestAShareableVersionTellsItsDue(t *testing.T) {
+	const ms = wire.StampSecond / 1000
+	const due = 1_800_000_000 * wire.StampSecond
+	for version := uint64(due - 3*ms); version < due+20*wire.StampSecond; version += 4999 {
+		shared := withDue(version, due)
+		late := int64(due-dueOf(shared)) / ms
+		switch {
+		case shared < version || shared > max(version+dueBits, due-1):
+			t.Fatalf("version %d has become %d", version, shared)
+		case late < 0, version < due-ms && late != 0, version < due+5*wire.StampSecond && late > 150:
+			t.Fatalf("version %d hides rows %d ms late", version, late)
+		}
+	}
+}
+
+// A leader's clock says nothing of the next leader's versions.
+func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
+	const due = 100 * wire.StampSecond
+	for floor, raises := range map[uint64]bool{0: true, due - 1: false} {
+		synctest.Test(t, func(t *testing.T) {
+			s := &timestamps{world: newWorld(0), nodes: 3, due: due, floor: floor}
+			testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Shareable))(t)
+			if got := s.raised.Load(); (got > 0) != raises {
+				t.Errorf("with the floor %d, %d nodes have raised theirs", floor, got)
+			}
+		})
+	}
+}
+
+func TestAReaderThatMayNotProbeAsksAllNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &refusing{timestamps{world: newWorld(0, 1), nodes: 100}, wire.FlagDenied}
+		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], 0))(t)
+		if state.Version != 1000 || s.asked.Load() != 100 {
+			t.Errorf("version %d from %d nodes", state.Version, s.asked.Load())
+		}
+	})
+}
+
+func TestAFailedChoiceNamesNoShardBoundary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &refusing{timestamps{world: newWorld(0, 1), nodes: 1000}, 0}
+		_, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], 0)
+		if e, ok := errors.AsType[*Error](err); !ok || string(e.Key) != string(base.UserStart()) {
+			t.Errorf("%v, want an error that names the start of the span", err)
+		}
+	})
+}
+
+// refusing is a cluster whose second shard refuses all requests.
+type refusing struct {
+	timestamps
+	flags uint8
+}
+
+func (s *refusing) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+	if op.Shard == 3 {
+		done(wire.Answer{Code: wire.Invalid, Flags: s.flags}, nil)
+		return
+	}
+	s.timestamps.Send(ctx, to, op, done)
+}
+
 func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &timestamps{world: newWorld(0, 1), nodes: 1000, silentShard: 3}
 		r := New(Config{Directory: s, Sender: s})
-		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), AnyPast))(t)
+		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), 0))(t)
 		defer p.Close()
 		if spans := testutil.Result(r.Responding(t.Context(), allKeys()))(t); len(spans) != 1 || spans.Covers(wire.SpanOf(key(1))) {
 			t.Errorf("%q respond", spans)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -211,6 +212,12 @@ func (res *Reservation) Seeding(spans wire.Spans) bool {
 		}
 	}
 	return false
+}
+
+// Due returns a timestamp up to which the rows of a paused shard have expired for good. A view cannot have them removed, as other
+// readers do (E1). So every clock that agrees with this one has passed that time, and no later reader finds such a row.
+func (res *Reservation) Due() uint64 {
+	return wire.StampAt(wire.TimeOf(res.store.locks.shared.Due()).Add(-clock.Precision))
 }
 
 // Confirm returns nil if no reserved shard had a newer leader when the call began (C3). Resume must have succeeded.

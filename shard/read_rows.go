@@ -67,7 +67,10 @@ func (s *Store) read(op *wire.Op, buf []byte, early bool) []byte {
 // last check notices a pause at any point before.
 func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) {
 	if op.Past == wire.Timestamp {
-		return appendAnswer(buf, op, 0, s.timestamp(op)), true
+		if a := s.timestamp(op); a.Code == wire.OK {
+			return appendAnswer(buf, op, 0, a), true
+		}
+		return buf, false
 	}
 	if op.Code != wire.OpGet || s.live == nil {
 		return buf, false
@@ -323,6 +326,10 @@ func (s *Store) readHistory(op *wire.Op, version uint64, f *found) bool {
 		return false
 	}
 	*f = found{out: f.out[:f.start], start: f.start}
+	if op.Past == wire.ReadAt { // the router knows which rows had expired in its state
+		past := *op
+		past.Past, op = wire.PastRead, &past
+	}
 	if op.Code == wire.OpScan {
 		s.readPage(op, rows, true, f)
 		return f.err == nil

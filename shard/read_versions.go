@@ -19,8 +19,9 @@ type TimestampAsker interface {
 }
 
 // trusted returns the highest version that a client cannot have made up. A read at a higher one would push all later versions there.
+// It is above the ceiling that any store with a right clock may have, so an election elsewhere causes no request for a confirmation.
 func (s *Store) trusted() uint64 {
-	return max(s.locks.shared.Now(), s.recordedCeiling(), wire.StampAt(s.clock.Wall().Add(ceilingLead)))
+	return max(s.locks.shared.Now(), s.recordedCeiling(), wire.StampAt(s.clock.Wall().Add(ceilingLead+time.Second+2*ceilingStep)))
 }
 
 func (s *Store) trusts(version uint64) bool {
@@ -39,6 +40,8 @@ func (s *Store) timestamp(op *wire.Op) wire.Answer {
 		t.Logged = shared.Logged()
 		if renewal.Version <= t.Trusted {
 			s.renew(renewal)
+		} else if op.Issuer != 0 {
+			return isolation.NeedsEntry(op.Began) // awaitExpiry asks the issuer
 		}
 	} else {
 		t.Logged = s.feeds.log.Begin(shared.Logged)
@@ -69,13 +72,35 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
 	} else if !ok {
 		return refusal
 	}
+	if op.At != 0 && r.belowCeiling(p.Due) {
+		p.Floor = max(p.Due, 1) - 1
+		r.isolation.RaiseFloor(p.Floor)
+	}
 	p.Logged = max(s.feeds.log.Begin(s.locks.shared.Logged), 1)
 	return wire.Answer{Flags: r.standbyFlag(op), Arg: uint64(s.cfg.Store), Payload: p.Encode()}
 }
 
-// confirmVersion asks the node that a read's version comes from, and calls done with OK if the store trusts the version now.
-func (s *Store) confirmVersion(op *wire.Op, done waiterFunc) {
-	version, issuer := op.At, base.StoreID(op.Issuer)
+// RaiseFloor gives all later writes of the store higher versions than one that a node has given out (T25).
+func (s *Store) RaiseFloor(version uint64) { s.locks.shared.RaiseFloor(version) }
+
+// Trust returns the part of a client's version that the client cannot have made up. That is all of it, unless it is far ahead of the
+// store's clock and its issuer does not confirm it. Trust blocks only while it asks the issuer.
+func (s *Store) Trust(seen wire.Seen) wire.Seen {
+	if s.trusts(seen.Version) {
+		return seen
+	}
+	responded := make(chan struct{})
+	s.confirmVersion(seen, func(wire.Answer) { close(responded) })
+	select {
+	case <-responded:
+	case <-time.After(s.cfg.IndexTimeout):
+	}
+	return wire.Seen{Version: min(seen.Version, s.trusted()), Issuer: uint32(s.cfg.Store)}
+}
+
+// confirmVersion asks the node that a version comes from, and calls done with OK if the store trusts the version now.
+func (s *Store) confirmVersion(seen wire.Seen, done waiterFunc) {
+	version, issuer := seen.Version, base.StoreID(seen.Issuer)
 	future := answerText(wire.Invalid, fmt.Sprintf("version %d lies in the future: read at a version that a transaction has returned", version))
 	asker, ok := s.cfg.Indexes.(TimestampAsker)
 	if !ok || issuer == 0 || issuer == s.cfg.Store {

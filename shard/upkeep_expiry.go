@@ -55,7 +55,7 @@ type dueRows struct {
 
 // add notes a row that has an expiry, if it is due.
 func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
-	if !op.Past.IsPresent() {
+	if !op.Past.IsPresent() && op.Past != wire.ReadAt {
 		return false
 	}
 	if d.now == 0 {
@@ -122,10 +122,12 @@ func (s *Store) awaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 	}
 	r := s.replicas.serving(op.Shard)
 	switch {
+	case len(due.Payload) == 0 && !s.trusts(op.At):
+		s.confirmVersion(wire.Seen{Version: op.At, Issuer: op.Issuer}, done)
+	case op.Past == wire.Timestamp: // the store has come to trust its version
+		done(wire.Answer{})
 	case r == nil:
 		done(s.absentFor(op))
-	case len(due.Payload) == 0 && !s.trusts(op.At):
-		s.confirmVersion(op, done)
 	case len(due.Payload) == 0:
 		r.logEntry(req.Deadline, done)
 	default:

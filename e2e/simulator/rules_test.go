@@ -194,14 +194,14 @@ func removedRules() []removedRule {
 			code: "scan-of-one-state",
 			what: "A scan outside of a transaction reads each page from the present rows.",
 			edits: []edit{
-				{"router/state.go", "next, stop := r.pages(", "if o.State == nil {\no.past = nil\n}\nnext, stop := r.pages("},
+				{"router/onestate.go", "next, stop := r.pages(", "if o.State == nil {\no.at = nil\n}\nnext, stop := r.pages("},
 			},
 		},
 		{
 			code: "gets-of-one-state",
 			what: "A MultiGet returns its first results although they hold at no common version.",
 			edits: []edit{
-				{"router/state.go", "if g.Since.Version <= g.Until ||", "if true ||"},
+				{"router/onestate.go", "if g.Since.Version <= g.Until ||", "if true ||"},
 			},
 		},
 		{

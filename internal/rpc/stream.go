@@ -14,6 +14,8 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // Class says what the operations of a stream may touch.
@@ -72,20 +74,16 @@ type Stream struct {
 }
 
 // StreamHeader returns the header that a node sends on a stream. Release 0.7.0 sets wire.Op.Opens only if it finds shardd-openings there.
-func StreamHeader() metadata.MD { return metadata.Pairs("shardd-openings", "1") }
+func StreamHeader() metadata.MD { return metadata.Pairs("shardd-openings", "1", wire.SeenHeader, "1") }
 
-// TraceContextHeader is the header by which a node asks for trace contexts; see wire.OpTraceContext. A node that does not send
-// it would refuse them.
-const TraceContextHeader = "shardd-trace-context"
-
-// TakesTraceContext reports, on the dialling side, whether the node has asked for trace contexts.
-func (s *Stream) TakesTraceContext() bool {
+// Announces reports, on the dialling side, whether the node has sent a header.
+func (s *Stream) Announces(name string) bool {
 	cs, ok := s.s.(grpc.ClientStream)
 	if !ok {
 		return false
 	}
 	header, err := cs.Header() // it came before the greeting
-	return err == nil && len(header.Get(TraceContextHeader)) > 0
+	return err == nil && len(header.Get(name)) > 0
 }
 
 // PriorityKey is the metadata with which a caller sets the priority of a call, or of all operations of a stream.

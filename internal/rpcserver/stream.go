@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // RegisterBatch serves operation streams on a server made with Options. serve runs on the stream's goroutine
@@ -29,7 +30,7 @@ type BatchService struct {
 func (b BatchService) Register(r grpc.ServiceRegistrar) {
 	header := rpc.StreamHeader()
 	if b.TraceContext {
-		header.Set(rpc.TraceContextHeader, "1")
+		header.Set(wire.TraceContextHeader, "1")
 	}
 	handler := func(class rpc.Class) grpc.StreamHandler {
 		return func(_ any, ss grpc.ServerStream) error {

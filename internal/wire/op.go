@@ -94,6 +94,8 @@ type Op struct {
 	Anchored bool
 	// Trace is the span that sends the operation, if that is sampled. It is no part of the encoding; see OpTraceContext.
 	Trace *TraceContext
+	// After is the version above which a write must commit. It is no part of the encoding; see Seen.
+	After Seen
 	// Began is the stamp at which a read first had to wait at this node, or 0. It is no part of the encoding either.
 	Began uint64
 	// Owner says whose share of the CPU a scan uses, and is 0 for the cluster's own scans. Append does not encode it; see AppendScanTag.

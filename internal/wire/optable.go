@@ -54,6 +54,7 @@ const (
 	OpRaise        OpCode = 35 // raises the shard's timestamp; see raise.go
 	OpStampUntil   OpCode = 36 // OpPutUntil with a key that gets the version of the commit; see stamped.go
 	OpStampFor     OpCode = 37 // the same for OpPutFor
+	OpSeen         OpCode = 38 // not a request; see Seen
 )
 
 // opInfo is one row of opTable.
@@ -133,6 +134,7 @@ var opTable = [256]opInfo{
 	OpScan:         {name: "scan", is: read, operand: rangeEnd, flags: readFlags | FlagReverse | FlagKeysOnly},
 	OpReadIndex:    {name: "read-index", is: request | nodesOnly, operand: clusterID},
 	OpTraceContext: {name: "trace-context"},
+	OpSeen:         {name: "seen"},
 
 	OpPut:         {name: "put", is: plainWrite | writeStep, operand: userValue, flags: pointFlags},
 	OpDelete:      {name: "delete", is: plainWrite | writeStep, flags: pointFlags},

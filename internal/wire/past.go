@@ -133,6 +133,18 @@ func (t NodeTime) Encode() []byte {
 	return b
 }
 
+// FloorAfter returns a version above which the node writes once it has responded to op.
+func (t NodeTime) FloorAfter(op *Op) uint64 {
+	floor := max(t.Wall, 1) - 1
+	if op.At == 0 {
+		return max(floor, t.Logged)
+	}
+	if op.At <= t.Trusted {
+		return max(floor, op.At)
+	}
+	return floor
+}
+
 // NodeTimeOf decodes a response. ok is false if it is a refusal.
 func NodeTimeOf(a *Answer) (_ NodeTime, ok bool) {
 	in := Reader{Rest: a.Payload}
@@ -154,35 +166,39 @@ type Probe struct {
 	Logged uint64
 	// Due is a time up to which the rows of the state at High have expired for good.
 	Due uint64
+	// Floor is a version above which this leader and all later ones write. It may be 0.
+	Floor uint64
 }
 
-// probeGap is the number of unused bytes between High and Logged in the payload.
-const probeGap = 12
+// ProbeOp returns a request of the mode PastProbe without its range. With withFloor, it asks for Probe.Floor, which needs a ceiling.
+func ProbeOp(withFloor bool) Op {
+	op := Op{Code: OpScan, Past: PastProbe}
+	if withFloor {
+		op.At = 1
+	}
+	return op
+}
 
 // NoChange is above all versions.
 const NoChange = math.MaxUint64
 
 // Encode returns the payload.
 func (p Probe) Encode() []byte {
-	b := binary.BigEndian.AppendUint64(make([]byte, 0, 32+probeGap), p.Settled)
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, 44), p.Settled)
 	b = binary.BigEndian.AppendUint64(b, p.High)
-	b = binary.BigEndian.AppendUint64(append(b, make([]byte, probeGap)...), p.Logged)
-	if p.Due != 0 {
-		b = binary.BigEndian.AppendUint64(b, p.Due)
-	}
-	return b
+	b = binary.BigEndian.AppendUint64(b, p.Floor)
+	b = binary.BigEndian.AppendUint32(b, 0) // unused
+	b = binary.BigEndian.AppendUint64(b, p.Logged)
+	return binary.BigEndian.AppendUint64(b, p.Due)
 }
 
 // ProbeOf decodes a payload. ok is false if it is too short.
 func ProbeOf(b []byte) (p Probe, ok bool) {
-	if len(b) < 24+probeGap {
-		return p, false
-	}
-	p = Probe{Settled: binary.BigEndian.Uint64(b), High: binary.BigEndian.Uint64(b[8:]), Logged: binary.BigEndian.Uint64(b[16+probeGap:])}
-	if rest := b[24+probeGap:]; len(rest) >= 8 {
-		p.Due = binary.BigEndian.Uint64(rest)
-	}
-	return p, true
+	in := Reader{Rest: b}
+	p.Settled, p.High, p.Floor = in.Fixed(8), in.Fixed(8), in.Fixed(8)
+	in.Fixed(4)
+	p.Logged, p.Due = in.Fixed(8), in.Fixed(8)
+	return p, in.Err == nil
 }
 
 // Lag comes with the result of a versioned read. It is 1 plus the age of the result: the milliseconds since its keys last changed, or

@@ -202,3 +202,11 @@ func (f *Footprint) Conflicts(o *Footprint) bool {
 	}
 	return writeSameKey || f.Writes.Meets(o.Reads) || f.Reads.Meets(o.Writes)
 }
+
+// Hull returns the span from the start of the first to the end of the last, which is zero if there are none.
+func (s Spans) Hull() Span {
+	if len(s) == 0 {
+		return Span{}
+	}
+	return Span{Start: s[0].Start, End: s[len(s)-1].End}
+}

@@ -10,6 +10,9 @@ type TraceContext struct {
 	SpanID  [8]byte
 }
 
+// TraceContextHeader is the header of a stream by which a node asks for trace contexts. A node that does not send it would refuse them.
+const TraceContextHeader = "shardd-trace-context"
+
 // TraceContextSize is the encoded size of a TraceContext, in bytes.
 const TraceContextSize = HeaderSize + 16 + 8
 

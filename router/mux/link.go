@@ -32,12 +32,13 @@ type link struct {
 	mu struct {
 		sync.Mutex
 		closed    bool
-		stream    *stream  // open, or nil
-		frames    [][]byte // queued; the last one still grows
-		bytes     int      // in frames
-		lastTake  int      // bytes of the previous take: what the next frame will probably need
-		cancelled int      // operations in frames that were taken back
-		traced    int      // trace contexts in frames
+		stream    *stream   // open, or nil
+		frames    [][]byte  // queued; the last one still grows
+		bytes     int       // in frames
+		lastTake  int       // bytes of the previous take: what the next frame will probably need
+		cancelled int       // operations in frames that were taken back
+		traced    int       // trace contexts in frames
+		after     wire.Seen // the highest of all writes that were queued
 		slots     []slot
 		free      []uint32
 		down      error // why the last open failed; operations before downUntil fail with it at once
@@ -54,6 +55,8 @@ type stream struct {
 	FrameStream
 	cancel context.CancelFunc
 	traces bool          // its node takes trace contexts
+	orders bool          // its node knows wire.Seen
+	told   uint64        // the highest version that the sender has sent in one
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -167,16 +170,19 @@ func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 	if op.NeedsScanTag() {
 		size += wire.ScanTagSize
 	}
+	if op.After.Version > l.mu.after.Version {
+		l.mu.after = op.After
+	}
 	op.Req = l.newSlotLocked(done)
 	first := len(l.mu.frames) == 0
 	last := len(l.mu.frames) - 1
-	if first || len(l.mu.frames[last])+size > cap(l.mu.frames[last]) {
+	if first || len(l.mu.frames[last])+size+wire.HeaderSize > cap(l.mu.frames[last]) {
 		// A queue that is filling up gathers in frames of the full size; a lone operation does not need one.
 		room := l.mux.cfg.FrameBytes
 		if first {
 			room = min(room, max(4<<10, l.mu.lastTake+l.mu.lastTake/2))
 		}
-		l.mu.frames = append(l.mu.frames, l.mux.cfg.Buffer(max(room, size))[:0])
+		l.mu.frames = append(l.mu.frames, l.mux.cfg.Buffer(max(room, size+wire.HeaderSize))[:0]) // take may add a wire.Seen
 		last++
 	}
 	if op.Trace != nil {
@@ -356,7 +362,7 @@ func (l *link) ensure() (*stream, error) {
 	l.redial.succeeded()
 	s = &stream{
 		FrameStream: fs, cancel: cancel, ended: make(chan struct{}),
-		traces: takesTraceContext(fs),
+		traces: announces(fs, wire.TraceContextHeader), orders: announces(fs, wire.SeenHeader),
 	}
 	l.mu.Lock()
 	l.mu.stream, l.mu.down, l.mu.opening = s, nil, time.Time{}
@@ -383,6 +389,9 @@ func (l *link) take(s *stream) [][]byte {
 			l.mu.slots[uint32(binary.BigEndian.Uint64(f[at+reqOffset:]))].state = slotSent
 			ops++
 		}
+	}
+	if s.orders && len(frames) > 0 && l.mu.after.Version > s.told {
+		frames[0], s.told = l.mu.after.Append(frames[0]), l.mu.after.Version
 	}
 	l.mux.metrics.ops.Add(float64(ops))
 	if ops > 0 && l.mu.silent.IsZero() {
@@ -606,8 +615,8 @@ func (l *link) shunnedLocked() bool {
 	return true
 }
 
-// takesTraceContext reports whether the node at the other end of a stream has asked for trace contexts.
-func takesTraceContext(s FrameStream) bool {
-	t, ok := s.(interface{ TakesTraceContext() bool })
-	return ok && t.TakesTraceContext()
+// announces reports whether the node at the other end of a stream has sent a header.
+func announces(s FrameStream, header string) bool {
+	a, ok := s.(interface{ Announces(header string) bool })
+	return ok && a.Announces(header)
 }

@@ -15,7 +15,9 @@ type tracingPipe struct {
 	takes bool
 }
 
-func (p tracingPipe) TakesTraceContext() bool { return p.takes }
+func (p tracingPipe) Announces(header string) bool {
+	return p.takes && header == wire.TraceContextHeader
+}
 
 func TestTraceContextsGoOnlyWithTheirOperationsToNodesThatTakeThem(t *testing.T) {
 	for takes, want := range map[bool][]wire.OpCode{

@@ -343,7 +343,7 @@ type ScanViewRequest struct {
 	Limit    uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	Reverse  bool   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	KeysOnly bool   `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Fill in expires_unix_ms. A view includes expired rows that had not been removed yet, so that time may have passed.
+	// Fill in expires_unix_ms. A view keeps the rows that expire while it is open, so that time may have passed.
 	WithExpiry    bool `protobuf:"varint,7,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1321,7 +1321,9 @@ type HoldShardsResponse struct {
 	// As in SurveyShardsResponse.
 	Reservation uint64 `protobuf:"varint,2,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// The node has a copy of the shards that it has reserved.
-	Copied        bool `protobuf:"varint,3,opt,name=copied,proto3" json:"copied,omitempty"`
+	Copied bool `protobuf:"varint,3,opt,name=copied,proto3" json:"copied,omitempty"`
+	// A timestamp up to which the rows of those shards have expired for good.
+	Due           uint64 `protobuf:"varint,4,opt,name=due,proto3" json:"due,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1375,6 +1377,13 @@ func (x *HoldShardsResponse) GetCopied() bool {
 		return x.Copied
 	}
 	return false
+}
+
+func (x *HoldShardsResponse) GetDue() uint64 {
+	if x != nil {
+		return x.Due
+	}
+	return 0
 }
 
 type ShardPosition struct {
@@ -1656,7 +1665,9 @@ type ViewPlan struct {
 	// Set if each node has only a part of the plan, with the shards of its copy: the number of all shards.
 	TotalShards uint32 `protobuf:"varint,8,opt,name=total_shards,json=totalShards,proto3" json:"total_shards,omitempty"`
 	// With total_shards: the nodes that have parts. Empty if they are many.
-	Nodes         []uint64 `protobuf:"varint,9,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	Nodes []uint64 `protobuf:"varint,9,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	// Reads leave out the rows that had expired by this timestamp.
+	Due           uint64 `protobuf:"varint,10,opt,name=due,proto3" json:"due,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1752,6 +1763,13 @@ func (x *ViewPlan) GetNodes() []uint64 {
 		return x.Nodes
 	}
 	return nil
+}
+
+func (x *ViewPlan) GetDue() uint64 {
+	if x != nil {
+		return x.Due
+	}
+	return 0
 }
 
 type ViewShard struct {
@@ -2833,11 +2851,12 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x06ranges\x18\x02 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x19\n" +
 	"\blimit_us\x18\x03 \x01(\rR\alimitUs\x12\x12\n" +
 	"\x04copy\x18\x05 \x01(\bR\x04copy\x12\x1c\n" +
-	"\tprincipal\x18\x06 \x01(\tR\tprincipalJ\x04\b\x04\x10\x05\"|\n" +
+	"\tprincipal\x18\x06 \x01(\tR\tprincipalJ\x04\b\x04\x10\x05\"\x8e\x01\n" +
 	"\x12HoldShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12 \n" +
 	"\vreservation\x18\x02 \x01(\x04R\vreservation\x12\x16\n" +
-	"\x06copied\x18\x03 \x01(\bR\x06copied\"T\n" +
+	"\x06copied\x18\x03 \x01(\bR\x06copied\x12\x10\n" +
+	"\x03due\x18\x04 \x01(\x04R\x03due\"T\n" +
 	"\rShardPosition\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
@@ -2852,7 +2871,7 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewIdJ\x04\b\x02\x10\x03J\x04\b\x03\x10\x04\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +
-	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xa0\x02\n" +
+	"\aheld_us\x18\x01 \x01(\x04R\x06heldUs\"\xb2\x02\n" +
 	"\bViewPlan\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x1c\n" +
@@ -2862,7 +2881,9 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x06shards\x18\x06 \x03(\v2\x14.shardd.v1.ViewShardR\x06shards\x12\x1b\n" +
 	"\tmoment_ms\x18\a \x01(\x04R\bmomentMs\x12!\n" +
 	"\ftotal_shards\x18\b \x01(\rR\vtotalShards\x12\x14\n" +
-	"\x05nodes\x18\t \x03(\x04R\x05nodes\"\xc4\x01\n" +
+	"\x05nodes\x18\t \x03(\x04R\x05nodes\x12\x10\n" +
+	"\x03due\x18\n" +
+	" \x01(\x04R\x03due\"\xc4\x01\n" +
 	"\tViewShard\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +

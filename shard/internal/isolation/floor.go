@@ -60,7 +60,7 @@ func (s *Store) start(e *Entry, wall, floor uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	floor = max(floor, s.floor.Load())
-	e.low, e.place = max(wall, floor+1), len(s.mu.inFlight)
+	e.low, e.wall, e.place = max(wall, floor+1), wall, len(s.mu.inFlight)
 	s.mu.inFlight = append(s.mu.inFlight, e)
 	return floor
 }
@@ -97,6 +97,7 @@ type Entry struct {
 
 	shard      *Shard
 	low        uint64 // at most its lowest version
+	wall       uint64 // by which it decides whether a row has expired
 	prev, next *Entry
 	place      int // in the list of the Store, whose lock guards it
 }

@@ -23,9 +23,27 @@ func (s *Shard) Due() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for e := s.inFlight; e != nil; e = e.next {
-		due = min(due, max(e.low, 1)-1)
+		due = e.limitDue(due)
 	}
 	return due
+}
+
+// Due is Shard.Due for all shards that the store leads.
+func (s *Store) Due() uint64 {
+	due := wire.StampAt(s.Clock.Wall())
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, e := range s.mu.inFlight {
+		due = e.limitDue(due)
+	}
+	return due
+}
+
+func (e *Entry) limitDue(due uint64) uint64 {
+	if e.wall == 0 { // it has no time, so it starts no TTL
+		return due
+	}
+	return min(due, e.wall-1)
 }
 
 // Opening returns a version that includes every acknowledged write of a span, if Clear holds for that span. It is called between Enter and

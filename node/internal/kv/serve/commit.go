@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -37,7 +36,7 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 		if err != nil || first.Cutoff.Left == nil {
 			return resp, err
 		}
-		if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}); err != nil {
+		if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, 0); err != nil {
 			return nil, statusOf(err)
 		}
 	}
@@ -61,12 +60,9 @@ func trackPages(ctx context.Context, r *router.Router, lo, hi []byte, o router.S
 			resp.Next = last.End[1:]
 		}
 	}
-	// A row that had expired stays in the token until it is removed, and so makes the commit fail.
-	resp.Rows = slices.DeleteFunc(resp.Rows, func(row *pb.Row) bool {
-		expires := row.ExpiresUnixMs
+	for _, row := range resp.Rows {
 		row.ExpiresUnixMs = 0
-		return expires != 0 && expires < unixMillis(o.State.Due)
-	})
+	}
 	if resp.ReadToken = encodeToken(readToken, reads); len(pages) > wire.MaxCheckedRanges || len(resp.ReadToken) > scanTokenBytes {
 		return nil, invalid("the scan has crossed too many shards or deleted rows for a transaction (%d pages): narrow its range", len(pages))
 	}

@@ -26,10 +26,11 @@ type inbound struct {
 	submission
 
 	tooMany, tooLarge excess
-	low               bool   // all writes and scans of the stream have low priority
-	owner             uint32 // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
-	name              string // of the client; empty on a node's stream
-	gets              bool   // the frame has a get to which long scans yield
+	low               bool      // all writes and scans of the stream have low priority
+	owner             uint32    // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
+	name              string    // of the client; empty on a node's stream
+	seen              wire.Seen // of the frame, or zero
+	gets              bool      // the frame has a get to which long scans yield
 }
 
 // parsed is one operation of a frame; key, value and raw point into it.
@@ -49,7 +50,7 @@ const maxRetained = 4096
 // parse decodes a frame into in.ops. It marks an invalid operation as refused and goes on with the next. An error means
 // that the rest of the frame cannot be decoded, which ends the stream.
 func (in *inbound) parse(frame []byte, class rpc.Class) error {
-	in.ops, in.gets = in.ops[:0], false
+	in.ops, in.gets, in.seen = in.ops[:0], false, wire.Seen{}
 	for len(frame) > 0 {
 		var p parsed
 		raw, rest, err := wire.DecodeOp(frame, &p.op)
@@ -70,6 +71,10 @@ func (in *inbound) parse(frame []byte, class rpc.Class) error {
 			continue
 		}
 		frame, p.raw = rest, raw
+		if p.op.Code == wire.OpSeen {
+			in.seen = wire.SeenOf(&p.op)
+			continue
+		}
 		if p.op.Code.HasPriority() {
 			p.op.Low = wire.UnmarkLow(raw) || in.low
 			p.op.Flags &^= wire.FlagLowPriority

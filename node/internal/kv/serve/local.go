@@ -64,6 +64,7 @@ func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done do
 		l.mux.Send(ctx, to, op, done)
 		return
 	}
+	l.store.RaiseFloor(op.After.Version)
 	r := reply{deadline: l.clock.Boot() + timeoutOf(op)}
 	if op.Trace != nil && l.Tracer != nil {
 		r.trace, done = l.traceLocal(op, done)

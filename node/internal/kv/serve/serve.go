@@ -37,6 +37,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/rpcserver"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
@@ -93,6 +94,19 @@ type Member struct {
 	Store   *shard.Store
 	Router  *router.Router
 	Batches Coordinator
+}
+
+// observe gives the later writes that enter this node higher versions than their sender has seen (T25). The node's router passes the
+// version on to the other shards of a batch. It may block while it asks another node whether a client's version is real.
+func (m *Member) observe(seen wire.Seen, from rpc.Class) {
+	if seen.Version == 0 {
+		return
+	}
+	if from == rpc.ClassClient {
+		seen = m.Store.Trust(seen)
+	}
+	m.Store.RaiseFloor(seen.Version)
+	m.Router.Observe(seen)
 }
 
 // Coordinator runs batches over several shards.

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -35,6 +36,37 @@ type readState struct {
 // name gives a state its reader.
 func (s *readState) name(ctx context.Context, m *Member) {
 	s.reader, s.nodes = rand.Uint64()|1, m.Router.KeepersOf(ctx, wire.Spans{s.Span})
+	if rights, ok := ctx.Value(rightsKey{}).(*access.Rights); ok && len(s.Silent) > 0 {
+		s.Silent = wire.Spans{widenToRights(s.Silent.Hull(), s.Span, rights)}
+	}
+}
+
+type rightsKey struct{}
+
+// WithRights returns the context of a caller that may not know all keys. Its state tokens show no key that it may not read.
+func WithRights(ctx context.Context, r *access.Rights) context.Context {
+	return context.WithValue(ctx, rightsKey{}, r)
+}
+
+// widenToRights moves the bounds of some shards outwards until they meet keys that the caller may read, or the bounds of its request.
+// Shards begin at the keys of real rows.
+func widenToRights(shards, asked wire.Span, r *access.Rights) wire.Span {
+	readable := func(start, end []byte) (wire.Span, bool) {
+		keys := access.Keys{From: start[1:]}
+		if end[0] == base.SpaceUser {
+			keys.To = end[1:]
+		}
+		hull, ok := r.ReadHull(keys)
+		return wire.UserSpan(hull.From, hull.To), ok && bytes.Compare(start, end) < 0
+	}
+	wide := asked
+	if below, ok := readable(asked.Start, shards.Start); ok {
+		wide.Start = below.End
+	}
+	if above, ok := readable(shards.End, asked.End); ok {
+		wide.End = above.Start
+	}
+	return wide
 }
 
 // keeper says what renews and ends a readState.
@@ -54,11 +86,11 @@ func (s *readState) encode(cluster base.ClusterID) []byte {
 	if s.Standby {
 		b[1] |= onStandby
 	}
-	first := &s.Unconfirmed
+	first, silent := &s.Unconfirmed, s.Silent.Hull()
 	for _, n := range []uint64{s.reader, s.Version, s.Due, uint64(s.Issuer), uint64(s.Missing), uint64(first.Rows), first.Version} {
 		b = binary.AppendUvarint(b, n)
 	}
-	for _, key := range [][]byte{s.Span.Start, s.Span.End, s.Silent.Start, s.Silent.End, first.Key, first.End} {
+	for _, key := range [][]byte{s.Span.Start, s.Span.End, silent.Start, silent.End, first.Key, first.End} {
 		b = append(binary.AppendUvarint(b, uint64(len(key))), key...)
 	}
 	for _, node := range s.nodes {
@@ -89,7 +121,10 @@ func parseState(token []byte) (s readState, ok bool) {
 	s.Standby = token[1]&onStandby != 0
 	s.keeper, s.reader, s.Version, s.Due = keeper(token[1]&^onStandby), in.Uvarint(), in.Uvarint(), in.Uvarint()
 	s.Issuer, s.Missing, first.Rows, first.Version = uint32(in.Uvarint()), base.StoreID(in.Uvarint()), uint32(in.Uvarint()), in.Uvarint()
-	s.Span, s.Silent = wire.Span{Start: in.Bytes(), End: in.Bytes()}, wire.Span{Start: in.Bytes(), End: in.Bytes()}
+	s.Span = wire.Span{Start: in.Bytes(), End: in.Bytes()}
+	if silent := (wire.Span{Start: in.Bytes(), End: in.Bytes()}); len(silent.Start) > 0 {
+		s.Silent = wire.Spans{silent}
+	}
 	first.Key, first.End = in.Bytes(), in.Bytes()
 	for len(in.Rest) > 0 && in.Err == nil {
 		s.nodes = append(s.nodes, base.StoreID(in.Uvarint()))
@@ -205,7 +240,7 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	if req.CallerRenews {
 		s.keeper = keptByCaller
 	}
-	if s.State, err = m.Router.FindState(ctx, wire.Span{Start: lo, End: hi}); err != nil {
+	if s.State, err = m.Router.FindState(ctx, wire.Span{Start: lo, End: hi}, router.Shareable); err != nil {
 		return nil, statusOf(err)
 	}
 	s.name(ctx, m)

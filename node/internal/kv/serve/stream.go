@@ -170,6 +170,7 @@ func (st *opStream) read() error {
 		if st.spans != nil {
 			st.spans.arrive(&in)
 		}
+		st.m.observe(in.seen, st.class)
 		st.deny(&in)
 		st.charge(&in)
 		if in.gets {

@@ -116,7 +116,12 @@ func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Answe
 	if !closed {
 		c.running.Go(func() {
 			ctxutil.GrowStack()
-			b.run(timeout, c.afterRaising(op.Value, timeout, done))
+			b.run(timeout, c.afterRaising(op.Value, timeout, func(a wire.Answer) {
+				if a.Code == wire.OK { // the client takes this node for one that can confirm the version (T25)
+					c.cfg.Store.RaiseFloor(a.Arg)
+				}
+				done(a)
+			}))
 		})
 	}
 	c.mu.Unlock()

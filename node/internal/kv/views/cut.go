@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"time"
 
@@ -325,9 +326,9 @@ func (t *try) hold(ctx context.Context) error {
 		t.asked = distinct(append(t.asked, t.followers...))
 		callAll(s, hold, toEach(t.followers, req))
 	}
-	t.copied = make(map[base.StoreID]bool)
+	t.copied, t.due = make(map[base.StoreID]bool), math.MaxUint64
 	err := callAll(s, hold, toEach(t.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
-		t.copied[node] = resp.Copied
+		t.copied[node], t.due = resp.Copied, min(t.due, resp.Due)
 		shards, err := decodeShards(node, resp.Shards)
 		t.learn(node, shards)
 		return cmp.Or(err, t.sameReservation(node, resp.Reservation))

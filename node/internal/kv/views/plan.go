@@ -76,7 +76,7 @@ func (p *plan) size() uint32 { return cmp.Or(p.TotalShards, uint32(len(p.Shards)
 
 // header returns a part without shards.
 func (p *plan) header() *pb.ViewPlan {
-	h := &pb.ViewPlan{ViewId: p.ViewId, Owner: p.Owner, Principal: p.Principal, TtlMs: p.TtlMs, Ranges: p.Ranges, TotalShards: p.size()}
+	h := &pb.ViewPlan{ViewId: p.ViewId, Owner: p.Owner, Principal: p.Principal, TtlMs: p.TtlMs, Ranges: p.Ranges, Due: p.Due, TotalShards: p.size()}
 	if len(p.nodes) <= maxListedNodes {
 		for _, n := range p.nodes {
 			h.Nodes = append(h.Nodes, uint64(n))

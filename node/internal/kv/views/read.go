@@ -121,11 +121,12 @@ type page struct {
 	limit    uint32 // of rows; 0: none
 	keysOnly bool
 	expiry   bool
+	due      uint64 // of the view
 }
 
-// add copies a row, unless it is deleted.
+// add copies a row, unless it is deleted or had expired.
 func (p *page) add(r wire.Row) {
-	if r.Version == 0 {
+	if r.Version == 0 || (r.Expiry != 0 && r.Expiry <= p.due) {
 		return
 	}
 	if p.keysOnly {
@@ -146,7 +147,7 @@ func (p *page) full() bool {
 // get reads one or more user keys, until the answer is full or the copy lacks one.
 func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 	hull := wire.UserSpan(slices.MinFunc(keys, bytes.Compare), wire.SpanOf(slices.MaxFunc(keys, bytes.Compare)).End)
-	out := page{maxBytes: pageBytes}
+	out := page{maxBytes: pageBytes, due: c.plan.Due}
 	var at *pb.ViewShard
 	var over *overlay
 	var restoring wire.Spans
@@ -178,7 +179,7 @@ func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 		if err != nil {
 			return nil, err
 		}
-		out.add(wire.Row{Key: key, Value: value, Version: h.Version})
+		out.add(wire.Row{Key: key, Value: value, Version: h.Version, Expiry: h.Expiry})
 	}
 	return &pb.GetInViewResponse{Rows: out.rows, Answered: uint32(n)}, nil
 }
@@ -202,7 +203,7 @@ func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResp
 	if err != nil {
 		return nil, err
 	}
-	out := page{maxBytes: maxBytes, limit: req.Limit, keysOnly: req.KeysOnly, expiry: req.WithExpiry}
+	out := page{maxBytes: maxBytes, limit: req.Limit, keysOnly: req.KeysOnly, expiry: req.WithExpiry, due: c.plan.Due}
 	seen := out.merge(it, over, span, req.Reverse)
 	if err := it.Close(); err != nil {
 		return nil, err

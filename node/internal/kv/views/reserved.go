@@ -122,7 +122,7 @@ func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.
 		return nil, status.Errorf(codes.Unavailable, "the committed writes were not applied in time: %v", err)
 	}
 	s.keepParts(h, shards)
-	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number}
+	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number, Due: h.shards.Due()}
 	if err := s.checkStandby(ctx, h, req); err != nil {
 		h.end()
 		return nil, err

@@ -165,6 +165,7 @@ type try struct {
 	asked  []base.StoreID // may have a reservation, a hold or a copy
 	brief  bool
 	moment time.Time // at which all shards were held
+	due    uint64    // the lowest of the leaders
 
 	// What the leaders have reported.
 	census
@@ -344,6 +345,7 @@ func (t *try) publish(ctx context.Context) (err error) {
 	t.pins.Within(ctx, max(stragglerWait, min(t.pinTook, maxStragglerWait)), t.takePin)
 	p := &pb.ViewPlan{
 		ViewId: t.id, Owner: t.caller.Name, Principal: t.caller.Principal, TtlMs: uint32(t.ttl.Milliseconds()), Ranges: rangesOf(t.spans),
+		Due: t.due,
 	}
 	p.Shards = make([]*pb.ViewShard, len(t.read))
 	shards := t.plannedShards()

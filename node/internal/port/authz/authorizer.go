@@ -290,6 +290,7 @@ func (a *Authorizer) call(ctx context.Context, p *authorization, method string, 
 		if d := deniedIn(p.rights, req); d.verb != 0 {
 			return nil, p.denyKeys(d)
 		}
+		ctx = serve.WithRights(ctx, p.rights)
 	}
 	if q, ok := req.(*pb.ExplainAccessRequest); ok && q.Principal != "" && q.Principal != p.who.Principal {
 		return nil, rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone,

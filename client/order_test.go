@@ -1,0 +1,251 @@
+package client_test
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"net"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/test/testutil"
+)
+
+// A reader has had its first response when it returns. rest returns the keys of its state that the first response has not had.
+type reader func(t *testing.T, c *clienttest.Cluster, db *client.DB) (rest func() []string)
+
+func keysIn(t *testing.T, rows iter.Seq2[client.Row, error]) (keys []string) {
+	for row, err := range rows {
+		keys = append(keys, string(succeeds(row, err)(t).Key))
+	}
+	return keys
+}
+
+func unaryKeys(t *testing.T, kv pb.KVServiceClient, start, token []byte) (keys []string) {
+	for _, row := range succeeds(kv.Scan(t.Context(), &pb.ScanRequest{Start: start, Read: &pb.ReadOptions{StateToken: token}}))(t).Rows {
+		keys = append(keys, string(row.Key))
+	}
+	return keys
+}
+
+func readersOfOneState() map[string]reader {
+	return map[string]reader{
+		"Scan": func(t *testing.T, _ *clienttest.Cluster, db *client.DB) func() []string {
+			next, stop := iter.Pull2(db.All().Scan(t.Context()))
+			next()
+			return func() (keys []string) {
+				defer stop()
+				for row, err, ok := next(); ok; row, err, ok = next() {
+					keys = append(keys, string(succeeds(row, err)(t).Key))
+				}
+				return keys
+			}
+		},
+		"Read": func(t *testing.T, _ *clienttest.Cluster, db *client.DB) func() []string {
+			begun, keys := make(chan struct{}), make(chan []string)
+			go func() {
+				var found []string
+				testutil.Must(t, db.Read(t.Context(), func(tx *client.Txn) error {
+					begun <- struct{}{}
+					<-begun
+					found = keysIn(t, tx.Scan(db.All()))
+					return nil
+				}))
+				keys <- found
+			}()
+			<-begun
+			return func() []string {
+				close(begun)
+				return <-keys
+			}
+		},
+		"Begin": func(t *testing.T, _ *clienttest.Cluster, db *client.DB) func() []string {
+			tx := succeeds(db.Begin(t.Context()))(t)
+			return func() []string {
+				defer tx.Rollback()
+				return keysIn(t, tx.Scan(db.All()))
+			}
+		},
+		"a page over gRPC": func(t *testing.T, c *clienttest.Cluster, _ *client.DB) func() []string {
+			kv := unaryClient(t, c)
+			first := succeeds(kv.Scan(t.Context(), &pb.ScanRequest{Limit: 1}))(t)
+			return func() []string { return unaryKeys(t, kv, first.Next, first.StateToken) }
+		},
+		"Begin over gRPC": func(t *testing.T, c *clienttest.Cluster, _ *client.DB) func() []string {
+			kv := unaryClient(t, c)
+			token := succeeds(kv.Begin(t.Context(), &pb.BeginRequest{}))(t).StateToken
+			return func() []string { return unaryKeys(t, kv, nil, token) }
+		},
+	}
+}
+
+// The versions of n1 run ahead of those of n2. It leads the orders, and n2 the payments.
+func TestAReaderHasNoWriteThatWasSentAfterItsFirstResponse(t *testing.T) {
+	for cause, runAhead := range map[string]func(*testing.T, *clienttest.Cluster, *atomic.Int64){
+		"an election": func(t *testing.T, c *clienttest.Cluster, _ *atomic.Int64) {
+			c.TransferLeader(t, []byte("order"), c.Nodes()[2])
+			c.TransferLeader(t, []byte("order"), c.Nodes()[0])
+		},
+		"a wrong clock": func(_ *testing.T, _ *clienttest.Cluster, shift *atomic.Int64) { shift.Store(int64(maxSkew)) },
+		"a wrong clock and a stopped node": func(t *testing.T, c *clienttest.Cluster, shift *atomic.Int64) {
+			c.Nodes()[2].Stop(t)
+			time.Sleep(10 * time.Second)
+			shift.Store(int64(maxSkew))
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var shift atomic.Int64
+			c := clienttest.Start(t, splitAt("b", "p"), shiftClock(0, &shift))
+			db := c.Client(t)
+			put := func(key string) { succeeds(c.Client(t).All().Put(t.Context(), []byte(key), nil))(t) } // no two share a client
+			put("a1")
+			put("a2")
+			put("a3")
+			c.TransferLeader(t, []byte("order"), c.Nodes()[0])
+			c.TransferLeader(t, []byte("payment"), c.Nodes()[1])
+			for name, begin := range readersOfOneState() {
+				time.Sleep(10 * time.Second)
+				keysIn(t, db.All().Scan(t.Context())) // only a cluster with readers has ceilings
+				time.Sleep(time.Second)
+				if shift.Load() == 0 {
+					runAhead(t, c, &shift)
+				}
+				put("other")
+				rest := begin(t, c, db)
+				put("order of " + name)
+				put("payment of " + name)
+				if keys := rest(); slices.Contains(keys, "payment of "+name) {
+					t.Errorf("after %s, %s has %q", cause, name, keys)
+				}
+			}
+		})
+	}
+}
+
+func TestTheWritesOfOneClientGetRisingVersions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startSkewed(t, maxSkew)
+		kv, ctx := unaryClient(t, c), t.Context()
+		c.SetPeerLatency(time.Millisecond) // a batch is acknowledged before its shards learn its version
+		for name, put := range map[string]func(...[]byte) uint64{
+			"Go": func(keys ...[]byte) uint64 {
+				b := client.NewBatch()
+				for _, key := range keys {
+					b.Put(key, nil)
+				}
+				return succeeds(db.All().Batch(ctx, b))(t)
+			},
+			"gRPC at one node": func(keys ...[]byte) uint64 {
+				req := &pb.BatchRequest{}
+				for _, key := range keys {
+					req.Steps = append(req.Steps, &pb.BatchStep{Step: &pb.BatchStep_Put{Put: &pb.PutStep{Key: key}}})
+				}
+				return succeeds(kv.Batch(ctx, req))(t).Version
+			},
+		} {
+			var versions []uint64
+			for _, keys := range [][][]byte{{highKey()}, {lowKey()}, {lowKey(), highKey()}, {[]byte("b")}} {
+				versions = append(versions, put(keys...))
+				time.Sleep(10 * time.Millisecond)
+			}
+			if !slices.IsSorted(versions) {
+				t.Errorf("%s: versions %d", name, versions)
+			}
+			time.Sleep(time.Second)
+		}
+	})
+}
+
+// beginWithout begins a transaction while its client cannot reach a node. That node keeps its floor, and so may write into the
+// transaction's past if its clock is behind.
+func beginWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node) (tx *client.Transaction, reconnect func()) {
+	var reachable atomic.Bool
+	db := c.Client(t, client.WithDialOptions(grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+		if addr == hidden.Addr() && !reachable.Load() {
+			return nil, errors.New("unreachable")
+		}
+		return c.Dial(ctx, addr)
+	})))
+	return succeeds(db.Begin(t.Context()))(t), func() { reachable.Store(true) }
+}
+
+func TestAllReadersTreatExpiryAlike(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startSkewed(t, 0)
+		ctx := t.Context()
+		for _, key := range []string{"a1", "a2", "a3", "z"} {
+			succeeds(db.All().Put(ctx, []byte(key), nil))(t)
+		}
+		// The sweeper pauses after its pass for the first row, so the second is still stored when it has expired.
+		expire := func(ago time.Duration) {
+			time.Sleep(10 * time.Second)
+			succeeds(db.All().PutWith(ctx, []byte("session/first"), nil, client.TTL(time.Second)))(t)
+			time.Sleep(time.Second + 10*time.Millisecond)
+			removed := clusterSum(t, c, "shardd_expired_rows_total")
+			succeeds(db.All().PutWith(ctx, []byte("session"), nil, client.ExpireAt(time.Now().Add(10*time.Millisecond-ago))))(t)
+			time.Sleep(20 * time.Millisecond)
+			if clusterSum(t, c, "shardd_expired_rows_total") != removed {
+				t.Fatal("the sweeper has removed the row")
+			}
+		}
+		inSnapshot := func() bool {
+			s := succeeds(db.Snapshot(ctx))(t)
+			defer s.Close()
+			_, err := s.Get(ctx, []byte("session"))
+			return !errors.Is(err, client.ErrNotFound) || slices.Contains(keysIn(t, s.Scan(ctx, db.All())), "session")
+		}
+		for name, begin := range readersOfOneState() {
+			expire(0)
+			if keys := begin(t, c, db)(); slices.Contains(keys, "session") || !slices.Contains(keys, "z") {
+				t.Errorf("%s has %q", name, keys)
+			}
+			if inSnapshot() {
+				t.Errorf("the row is back after %s", name)
+			}
+		}
+		expire(time.Second)
+		if inSnapshot() {
+			t.Error("a snapshot has a row that has expired a second ago")
+		}
+
+		expire(0)
+		tx := succeeds(db.Begin(ctx))(t)
+		sessions := succeeds(db.Range([]byte("session"), nil))(t)
+		if _, err := tx.Get([]byte("session")); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("a transaction gets the row: %v", err)
+		}
+		if keys := keysIn(t, tx.Scan(sessions, client.Limit(1))); !slices.Equal(keys, []string{"z"}) {
+			t.Errorf("the first row of a transaction is %q", keys)
+		}
+		tx.Rollback()
+	})
+}
+
+func TestTransactionsAtOneVersionAgreeOnExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, db := startSkewed(t, 0)
+		ctx := t.Context()
+		keysIn(t, db.All().Scan(ctx))
+		time.Sleep(time.Second)
+		c.TransferLeader(t, lowKey(), c.Nodes()[2]) // the versions now run seconds ahead of the clocks
+		succeeds(db.All().PutWith(ctx, lowKey(), nil, client.TTL(time.Second)))(t)
+		first := succeeds(db.Begin(ctx))(t)
+		defer first.Rollback()
+		if ahead := time.Until(time.UnixMilli(int64(first.ReadVersion() >> 16))); ahead < time.Second {
+			t.Fatalf("the version is only %s ahead", ahead)
+		}
+		time.Sleep(5 * time.Second)
+		second := succeeds(db.BeginAt(ctx, first.ReadVersion()))(t)
+		defer second.Rollback()
+		succeeds(first.Get(lowKey()))(t)
+		succeeds(second.Get(lowKey()))(t)
+	})
+}
