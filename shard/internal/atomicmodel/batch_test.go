@@ -55,6 +55,9 @@ func newCoordinator(p *process, batch *request) *coordinator {
 }
 
 func coordinate(p *process, l *leader, batch *request) {
+	if batch.steps.stamps() && p.w.has(t22) {
+		batch.reply = afterRaising(p.w, p.node, batch.reply)
+	}
 	if batch.shared && !batch.resent {
 		joinGroup(p, batch)
 		return

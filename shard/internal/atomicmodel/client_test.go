@@ -130,6 +130,7 @@ func (c *client) write(reads []read, writes steps) status {
 	o.steps = append(o.steps, writes...)
 	o.key = o.steps[0].keys.first()
 	o.write = &write{id: w.newID(), reads: reads, steps: o.steps, began: w.oracle.moment(), calm: w.calm}
+	o.write.slot, o.write.after = c.slot, w.oracle.pastOf(c.slot)
 	if w.chance(85) {
 		c.sequence++
 		o.session = session{c.slot, c.sequence, max(1, c.node.clock(w)+c.correction)}

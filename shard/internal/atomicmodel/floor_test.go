@@ -17,7 +17,9 @@ func (p *process) raiseFloor(rt route, keys keySet, at int, locks bool) bool {
 	raise := newRaise(rt.epoch)
 	proposed, waitingFor := false, math.MaxInt
 	for ; l.serves(raise) && !p.timedOut(); p.sleep(w.upTo(8)) {
-		if w.has(t18Floor) {
+		if p.tentative {
+			l.floor = max(l.floor, at)
+		} else if w.has(t18Floor) {
 			l.floor = max(l.floor, at)
 			l.node.askForCeilings(w, at)
 			if !l.outlasts(at) {
@@ -123,7 +125,8 @@ func (w *world) restart(nodes ...*node) {
 	w.logf("%d nodes restart", len(nodes))
 	w.seen["restart"]++
 	for _, n := range nodes {
-		n.peerCeiling = 0
+		n.peerCeiling, n.floor = 0, 0
+		n.incarnation++
 		if !w.has(t19Durable) {
 			n.ceiling = 0
 		}

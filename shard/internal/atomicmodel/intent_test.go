@@ -91,6 +91,9 @@ func (l *leader) intentVersion(batch steps) int {
 	if w.has(t20Floor) {
 		below = max(below, l.floor)
 	}
+	if w.has(t25Intent) {
+		below = max(below, l.node.floor)
+	}
 	for _, version := range l.resolving { // it passes their locks (T10), and they may not be in the log yet
 		if w.has(t20Resolve) {
 			below = max(below, version)

@@ -47,6 +47,9 @@ func (s *shard) elect() {
 			s.leader.inheritFloor()
 		}
 	}
+	if s.w.profile.storeFloors && s.w.has(t24Votes) {
+		s.leader.floor = max(s.leader.floor, s.w.peerOf(s.leader.node).floor)
+	}
 }
 
 // leader is what a shard's leader keeps in memory for one term.
@@ -82,6 +85,7 @@ func (l *leader) serves(r *request) bool {
 
 func (l *leader) receive(r *request) {
 	w := l.w
+	l.node.observe(w, r.after)
 	switch {
 	case r.code == opSurvey:
 		r.reply(l.survey(r.hold))

@@ -4,7 +4,7 @@ package atomicmodel
 type entry struct {
 	*request
 	clock   int // of the leader when it proposed the entry
-	raise   int // the leader's floor then
+	raise   int // the floor of the leader or of its node then
 	open    int // the lowest version of the other open intents then, or 0
 	highest int // no version of the entry is higher
 }
@@ -38,7 +38,7 @@ func (l *leader) appendEntry(r *request) {
 	if w.has(t16Log) {
 		l.spoilIntents(r)
 	}
-	e := &entry{request: r, clock: l.node.clock(w), raise: l.floor, open: l.lowestOpen(r.intent)}
+	e := &entry{request: r, clock: l.node.clock(w), raise: max(l.floor, l.node.floor), open: l.lowestOpen(r.intent)}
 	e.highest = max(l.highest()+1, e.lowest(), r.version)
 	if w.has(t12Appended) {
 		l.node.cover(e.highest)

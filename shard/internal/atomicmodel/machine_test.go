@@ -114,6 +114,7 @@ const (
 	checkVersion stepKind = "check"
 	checkRange   stepKind = "check-range"
 	member       stepKind = "session"
+	putStamped   stepKind = "stamped" // see stamped_test.go
 )
 
 type step struct {
@@ -150,7 +151,10 @@ func (ss steps) keysOf(kinds ...stepKind) (keys keySet) {
 }
 
 func (ss steps) writes() keySet { return ss.keysOf(put, remove) }
-func (ss steps) keys() keySet   { return ss.keysOf(put, remove, checkVersion, checkRange, member) }
+func (ss steps) keys() keySet {
+	return ss.keysOf(put, remove, checkVersion, checkRange, member, putStamped)
+}
+func (ss steps) stamps() bool { return ss.keysOf(putStamped) != 0 }
 
 // blocks reports whether the locks of ss keep o out.
 func (ss steps) blocks(w *world, o steps) bool {
@@ -214,6 +218,8 @@ type state struct {
 	sessionFloor int
 	parts        []part
 	sealFloor    int
+	logFrom      int // the shard begins at the stamped key of this version, or 0
+	logEnd       int // the version of the last stamped key
 
 	previous, next *state
 }
@@ -342,6 +348,10 @@ func (st *state) check(w *world, ss steps) result {
 	if st.blocks(w, ss) {
 		return result{status: locked}
 	}
+	if ss.stamps() && st.stamp < st.logFrom && w.has(t21Owner) {
+		w.seen["stamped put below its shard"]++
+		return result{status: refused}
+	}
 	for _, s := range ss {
 		if !s.holds(w, &st.rows) {
 			return result{status: conflict, step: s.index}
@@ -355,6 +365,10 @@ func (st *state) write(w *world, ss steps, version int) {
 	st.rows.write(ss, version)
 	st.history.add(ss, version, w.now)
 	st.noteRemoved(ss.keysOf(remove))
+	if ss.stamps() {
+		w.oracle.stamped(st, version)
+		st.logEnd = max(st.logEnd, version)
+	}
 }
 
 func (st *state) noteUnlocked(keys keySet) {
@@ -501,6 +515,7 @@ func (st *state) merge(w *world, right *state) {
 	st.noteRemoved(st.keys)
 	st.noteUnlocked(st.keys)
 	st.rows.copyFrom(&right.rows, right.keys)
+	st.logEnd = max(st.logEnd, right.logEnd)
 	for k := range right.keys.all() {
 		st.history[k] = right.history[k]
 	}

@@ -53,14 +53,14 @@ func TestTheRulesHold(t *testing.T) {
 		mustHold(t, seed)
 		return
 	}
-	walks := 1000
+	walks := 750
 	if testing.Short() {
 		walks = 100
 	}
 	walks = setting(t, "SHARDD_WALKS", walks)
 	seen := map[string]int{}
 	for seed := 1; seed <= walks; seed++ {
-		for _, first := range []int{0, readerSeeds, commitSeeds} {
+		for _, first := range []int{0, readerSeeds, commitSeeds, orderSeeds} {
 			for what, n := range mustHold(t, first+seed).seen {
 				seen[what] += n
 			}
@@ -76,6 +76,9 @@ func TestTheRulesHold(t *testing.T) {
 		"group commit", "commit with an intent", "intent below the stamp", "run", "run that advances", "run that falls back",
 		"View by age", "View after a probe", "reader of one shard", "read-only Commit", "wait for an undecided write",
 		"logged raise", "read below a ceiling", "floor logged at a boundary", "restart",
+		"version from the nodes", "version from probes", "version from an opening", "round that raises floors", "no further round",
+		"write after a first response", "confirmed page", "gets that overlap", "get that catches up", "Commit without a check",
+		"stamped put", "stamped put below its shard", "scan of the log",
 	} {
 		if seen[what] < walks/50 {
 			t.Errorf("%q %d times in %d walks: the model does not test what it is for", what, seen[what], walks)

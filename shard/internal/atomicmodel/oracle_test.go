@@ -16,6 +16,12 @@ type oracle struct {
 	readUpTo     [maxKeys]int
 	watermarks   [maxKeys]int
 	acknowledged [maxKeys]int
+
+	// The order of writes.
+	promises        []*promise
+	clients         [maxClients]int // the highest version that each was told
+	logAcknowledged int             // the last stamped key that a writer was told
+	logRead         int             // the last one that a reader has seen
 }
 
 // write is what the oracle knows of one call of a client, with all its copies.
@@ -27,6 +33,8 @@ type write struct {
 	calm   bool   // it began after the faults
 	torn   bool   // a range condition was cut, so it may fail without a change
 	result result // the first one, or the definite error that its client was told
+	slot   int    // of its client
+	after  past
 
 	intent  *intent  // under which it has committed, or nil
 	members []*write // if it stands for a group
@@ -93,6 +101,9 @@ func (o *oracle) decided(wr *write, res result) {
 	}
 	if w.profile.versions {
 		o.order(wr)
+	}
+	if w.profile.storeFloors {
+		o.follows(wr)
 	}
 }
 
@@ -162,6 +173,10 @@ func (o *oracle) answered(wr *write, res result) {
 	if res.status == ok {
 		for k := range wr.steps.writes().all() {
 			o.acknowledged[k] = max(o.acknowledged[k], res.version)
+		}
+		o.clients[wr.slot] = res.version
+		if wr.steps.stamps() {
+			o.logAcknowledged = max(o.logAcknowledged, res.version)
 		}
 	}
 }

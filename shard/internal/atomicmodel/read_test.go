@@ -10,6 +10,7 @@ type read struct {
 	before  int // it has seen everything up to this stamp
 	removed int // it has seen no removal of its keys above this one
 	changed int // the time at which the last of its changes was applied
+	version int // of that change, in a read at a version
 
 	from, upTo int   // the versions at which it holds, if a run has read it
 	route      route // of a read at a version

@@ -15,6 +15,10 @@ type node struct {
 	timestamp   int // no write in its logs has a higher version
 	ceiling     int // that it has recorded on disk
 	peerCeiling int // the highest that a peer has confirmed to it, which makes a quorum
+
+	floor       int // in memory: all shards that it leads give later writes higher versions
+	seen        int // the highest version that its router has got or was given
+	incarnation int // the number of its restarts
 }
 
 type route struct {
@@ -135,6 +139,7 @@ func answerOf(s status) answer { return answer{result: result{status: s}} }
 type request struct {
 	op
 	epoch   int
+	after   int // a version that the write must exceed
 	reply   func(answer)
 	awaited bool // by its sender
 	granted bool // by the lock queue
@@ -159,13 +164,16 @@ func (p *process) exchange(ops ...op) []answer {
 		if o.to != nil {
 			rt.leader = o.to
 		}
-		r := &request{op: o, epoch: rt.epoch, awaited: true}
+		r := &request{op: o, epoch: rt.epoch, after: p.node.seen, awaited: true}
 		take := func(a answer) {
 			if !r.awaited {
 				return
 			}
 			if a.status == refused || a.status == ambiguous {
 				p.node.lookUp(w, r.key)
+			}
+			if w.profile.storeFloors && a.status == ok && (r.code == opBatch || r.code == opTransact) {
+				p.node.seen = max(p.node.seen, a.version)
 			}
 			r.awaited, answers[i] = false, a
 			if open--; open == 0 {

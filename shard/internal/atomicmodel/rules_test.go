@@ -90,12 +90,28 @@ const (
 	t19Durable   rule = "T19Durable"   // a ceiling outlasts a restart
 	t19Split     rule = "T19Split"     // the floor is logged before a split
 	t19Freeze    rule = "T19Freeze"    // and before a freeze
+	t19Confirm   rule = "T19Confirm"   // a tentative page is confirmed before the next
 	t20Fixed     rule = "T20Fixed"     // an intent commits with the version that it got with its locks
 	t20Floor     rule = "T20Floor"     // that version is above the floor
 	t20Resolve   rule = "T20Resolve"   // and above the Resolves that have arrived
 	t20Raise     rule = "T20Raise"     // a recheck raises the floor to it
 	t20Removed   rule = "T20Removed"   // a recheck fails after a removal that is not below it
 	t20Open      rule = "T20Open"      // a watermark stays below the open intents
+	t21Owner     rule = "T21Owner"     // a shard refuses a stamped put whose key may lie before its start
+	t21Split     rule = "T21Split"     // a split does not cut the keys that a prepared put can get
+	t21Lock      rule = "T21Lock"      // a scan of the log waits for such a put
+	t22          rule = "T22"          // a coordinator raises the floor of the log's shard before it responds
+	t23Flight    rule = "T23Flight"    // a node does not call an entry in flight visible
+	t23Floor     rule = "T23Floor"     // it raises its floor to what it calls visible
+	t23Round     rule = "T23Round"     // the version comes from a later round than that
+	t23Young     rule = "T23Young"     // a Commit checks the rows that were not visible
+	t24Own       rule = "T24Own"       // a node raises its floor to the timestamp that it reports
+	t24Clock     rule = "T24Clock"     // a probed leader raises its floor to the time that it reports
+	t24Round     rule = "T24Round"     // a further round raises the floors that are below the version
+	t24Votes     rule = "T24Votes"     // votes carry the floors of nodes
+	t25Floor     rule = "T25Floor"     // a node raises its floor to the version that comes with a write
+	t25Pass      rule = "T25Pass"      // its coordinator passes that version on
+	t25Intent    rule = "T25Intent"    // an intent gets a version above the floor of its node
 
 	c1Writes    rule = "C1Writes"    // a held shard takes no write
 	c1Resolve   rule = "C1Resolve"   // nor a Seal, Resolve or Forget
@@ -121,6 +137,8 @@ const (
 	freshCut       rule = "FreshCut"       // a coordinator looks up the route before it calls a range condition torn
 	commitStamp    rule = "CommitStamp"    // a commit raises the shard's stamp to the version of the batch
 	watermarkParts rule = "WatermarkParts" // a watermark stays below the prepared parts
+	clearOpening   rule = "ClearOpening"   // a first page gives the version only if no key of the whole scan is locked
+	catchUp        rule = "CatchUp"        // a MultiGet repeats the gets that end below its version
 	recovery       rule = "Recovery"       // leaders end the tries that their coordinators have left
 )
 
@@ -221,6 +239,22 @@ var removals = []struct {
 	{t20Removed, "wrong order", commitSeeds + 519},
 	{t20Open, "passed watermark", commitSeeds},
 	{t18Floor, "starved read", readerSeeds + 14},
+	{t19Confirm, "wrong run", orderSeeds},
+	{t21Owner, "row outside its shard", orderSeeds},
+	{t21Split, "row outside its shard", orderSeeds},
+	{t21Lock, "row behind a reader", orderSeeds},
+	{t22, "falling stamped key", orderSeeds},
+	{t23Flight, "wrong Commit", orderSeeds},
+	{t23Floor, "wrong Commit", orderSeeds},
+	{t23Round, "wrong Commit", orderSeeds},
+	{t23Young, "wrong Commit", orderSeeds},
+	{t24Own, "late write in a state", orderSeeds},
+	{t24Clock, "late write in a state", orderSeeds},
+	{t24Round, "late write in a state", orderSeeds},
+	{t24Votes, "late write in a state", orderSeeds},
+	{t25Floor, "writes out of order", orderSeeds},
+	{t25Pass, "writes out of order", orderSeeds},
+	{t25Intent, "writes out of order", orderSeeds},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 11},
@@ -244,5 +278,7 @@ var removals = []struct {
 	{freshCut, "no progress", 847},
 	{commitStamp, "falling version", 5},
 	{watermarkParts, "passed watermark", readerSeeds},
+	{clearOpening, "stale Begin", orderSeeds},
+	{catchUp, "wrong run", orderSeeds},
 	{recovery, "no progress", 1},
 }

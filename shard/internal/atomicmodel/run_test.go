@@ -145,6 +145,7 @@ func (p *process) readAt(keys keySet, page bool, at int) []read {
 		for k := range r.keys.all() {
 			old := l.state().history.at(k, at)
 			r.rows[k], r.changed = old.row, max(r.changed, old.time)
+			r.version = max(r.version, old.version)
 		}
 		return true
 	})

@@ -51,6 +51,8 @@ type profile struct {
 	versions bool
 	// ceilings lets the nodes record ceilings. Without them, every raise of a floor is logged.
 	ceilings bool
+	// storeFloors adds the floors of whole nodes, and stamped keys. Other walks go without, since no read may rely on these floors.
+	storeFloors bool
 
 	habits []habit // of all clients; nil: each draws its own
 }
@@ -77,9 +79,12 @@ func newWorld(seed int, removed rule) *world {
 			habits: []habit{(*client).put, (*client).put, (*client).putTwo, (*client).scan},
 		}
 	}
-	if seed >= commitSeeds {
+	switch {
+	case seed >= orderSeeds:
+		w.profile.forOrder(seed)
+	case seed >= commitSeeds:
 		w.profile.forCommits(seed)
-	} else if seed >= readerSeeds {
+	case seed >= readerSeeds:
 		w.profile.forReaders(seed)
 	}
 	if seed >= readerSeeds {
@@ -205,9 +210,14 @@ func (w *world) split(key int) {
 	if !s.mayReshape() {
 		return
 	}
-	w.logf("%v splits at %d", s.state.keys, key)
 	s.leader.logFloor(t19Split)
+	logFrom, allowed := s.state.cutLogAt(w, key)
+	if !allowed {
+		return
+	}
+	w.logf("%v splits at %d", s.state.keys, key)
 	right := newShard(w, s.nextState().split(w, key))
+	right.state.logFrom = logFrom
 	w.shards = slices.Insert(w.shards, slices.Index(w.shards, s)+1, right)
 	s.leader.advance()
 }
@@ -271,10 +281,11 @@ func (w *world) every(ticks int, run func()) {
 
 // process is a coroutine on a node. Only one runs at a time, so a walk depends on nothing but its seed.
 type process struct {
-	w        *world
-	node     *node
-	mortal   bool
-	deadline int
+	w         *world
+	node      *node
+	mortal    bool
+	tentative bool // its reads rely on the floor in the leader's memory
+	deadline  int
 
 	resume, stop func()
 	yield        func(struct{}) bool
