@@ -106,18 +106,12 @@ func watchRowExpire(c *txnClient) {
 	}
 }
 
-// WaitSwept waits until no expiring row is left. It reads snapshots, which remove none.
+// WaitSwept waits until no expiring row is left. A stale read neither hides nor removes a row that has expired within its age.
 func (l *Transactions) WaitSwept() {
 	l.t.Helper()
 	MustUntil(l.t, "all expired rows are swept", func(ctx context.Context) error {
-		ranges := rangesOf(l.db, expiringPrefixes...)
-		s, err := l.db.Snapshot(ctx, ranges...)
-		if err != nil {
-			return err
-		}
-		defer s.Close()
-		for _, r := range ranges {
-			for row, err := range s.Scan(ctx, r) {
+		for _, r := range rangesOf(l.db, expiringPrefixes...) {
+			for row, err := range r.Scan(ctx, client.Stale(24*time.Hour)) {
 				return errors.Join(err, fmt.Errorf("%s is left", row.Key))
 			}
 		}
