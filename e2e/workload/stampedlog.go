@@ -63,7 +63,8 @@ func (l *Transactions) LastLogKey() []byte {
 	return []byte(g.mu.puts[len(g.mu.puts)-1].key)
 }
 
-// put makes a commit over two shards, and at once a plain one, which must not overtake it.
+// put makes a commit over two shards, and at once a plain one, which must not overtake it. Another client sends that, because one
+// client's versions rise anyway.
 func (g *stampedLog) put(c *txnClient) {
 	value := fmt.Sprintf("client %d, turn %d", c.id, c.turn)
 	if c.turn%2 == 0 {
@@ -86,8 +87,13 @@ func (g *stampedLog) put(c *txnClient) {
 		})
 	}
 	value += ", alone"
-	g.record(c, "log: put", func(ctx context.Context, key *[]byte) (_ string, err error) {
-		*key, err = c.db.All().PutStamped(ctx, g.prefix(), []byte(value))
+	other := *c
+	other.db = c.load.bare
+	if c.db == other.db {
+		other.db = c.load.db
+	}
+	g.record(&other, "log: put", func(ctx context.Context, key *[]byte) (_ string, err error) {
+		*key, err = other.db.All().PutStamped(ctx, g.prefix(), []byte(value))
 		return value, err
 	})
 }
