@@ -63,7 +63,9 @@
 // # Skews, clocks, fleets and copies
 //
 // A storm has few transactions at a time. In a seed of skews, clients keep reading lists in several shards and appending to one.
-// Every clock keeps jumping, by up to an hour, and faults strike one at a time.
+// Every clock keeps jumping, by up to an hour, and faults strike one at a time. No scan, Read or Begin may have a payment without the
+// order that the same client stored before it. Until the first fault that stops a node or cuts it off, no such reader may have a write
+// that was sent after its first response, through any interface.
 //
 // In a seed of clocks, one node at a time has a wrong clock, by up to 400 days either way, and leads the shards while another fault
 // strikes. No get and no condition may miss a row before its TTL has passed.

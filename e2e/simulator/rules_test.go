@@ -191,6 +191,20 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "T24", inSkews: true,
+			what: "A reader responds although the floors of some nodes are below its version.",
+			edits: []edit{
+				{"router/version.go", "if c.Version > c.floor {", "if false {"},
+			},
+		},
+		{
+			code: "T25", inSkews: true,
+			what: "A write does not carry the highest version that its client has got.",
+			edits: []edit{
+				{"router/request.go", "op.After = r.Seen()", ""},
+			},
+		},
+		{
 			code: "scan-of-one-state",
 			what: "A scan outside of a transaction reads each page from the present rows.",
 			edits: []edit{

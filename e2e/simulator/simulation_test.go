@@ -164,8 +164,8 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 }
 
 // ports returns the nodes' ports as the host of a client reaches them, so the faults of the network strike those calls too.
-func (s *simulation) ports() workload.Ports {
-	return workload.Ports{GRPC: s.addrs, HTTP: s.httpAddrs, Dial: s.network.hostsExcept(hostsOf(s.all()))[0].Dial}
+func (c *cluster) ports() workload.Ports {
+	return workload.Ports{GRPC: c.addrs, HTTP: c.httpAddrs, Dial: c.network.hostsExcept(hostsOf(c.all()))[0].Dial}
 }
 
 // runRound runs a storm under load, and then checks progress and safety.

@@ -3,6 +3,7 @@ package simulator
 import (
 	"log/slog"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -15,7 +16,7 @@ import (
 
 // A storm has few transactions at a time, and most of them commit in two phases. The seeds of skews are short instead, and have nothing
 // but transactions that read several shards and write one, without a pause. All clocks jump faster than the nodes can agree on a
-// time, so only floors and ceilings keep the versions in order.
+// time, so only floors and ceilings keep the versions in order. Beside them, a few clients check that readers keep the order of writes.
 
 const (
 	firstSkewsSeed = 1009
@@ -29,6 +30,14 @@ func isSkews(seed int64) bool {
 // skewPrefixes begin the keys of the lists, and the shards.
 func skewPrefixes() []string { return []string{"b", "c", "d", "e"} }
 
+// orderPrefixes lie in three shards, so their range still has two after the merge. Only the lists of one shard lie between them.
+func orderPrefixes() []string { return []string{"b~", "c~", "d!"} }
+
+// cutsNodesOff reports whether a fault of these seeds can make a reader give a node up, also for a while after its end.
+func cutsNodesOff(fault string) bool {
+	return slices.Contains([]string{"power loss", "kill", "partition", "lost responses"}, fault)
+}
+
 func newSkewsScenario(seed int64, d dice) *scenario {
 	n := seed / skewsSeedStep
 	s := &scenario{
@@ -40,8 +49,8 @@ func newSkewsScenario(seed int64, d dice) *scenario {
 	for _, prefix := range skewPrefixes() {
 		s.splits = append(s.splits, []byte(prefix))
 	}
-	names := []string{"power loss", "kill", "partition", "lost responses", "clock jump", "merge", "move", "leader transfer"}
-	s.faults = slices.DeleteFunc(allFaults(), func(f fault) bool { return !slices.Contains(names, f.name) })
+	others := []string{"clock jump", "merge", "move", "leader transfer"}
+	s.faults = slices.DeleteFunc(allFaults(), func(f fault) bool { return !cutsNodesOff(f.name) && !slices.Contains(others, f.name) })
 	s.faults = append(s.faults, fault{name: "split", run: (*incident).splitLists}, fault{name: "split", run: (*incident).splitLog})
 	return s
 }
@@ -70,11 +79,21 @@ func simulateSkews(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	load.Versioned, load.NoWatches, load.NoFollowerReads = true, !s.watches, !s.followerReads
 	load.Stamped, c.lastLogKey = true, load.LastLogKey
 	finish := load.RunSkews(skewPrefixes()...)
-	time.Sleep(4 * time.Second)
+	var cutOff atomic.Bool
+	load.Ports = new(c.ports())
+	stopOrders := load.RunOrders(&workload.Orders{
+		Prefixes: orderPrefixes(), Writer: c.openClient("client3"), AllReachable: func() bool { return !cutOff.Load() },
+	})
+	time.Sleep(time.Second)
 
+	// Transfers come first, because the versions of a new leader jump, and the orders are checked most strictly before any outage.
+	transfers := slices.Repeat([]fault{{name: "leader transfer", run: (*incident).transferLeader}}, 3)
 	storm, stormBegan, faults := &storm{cluster: c, rhythm: newRhythm(d.fork(), nil)}, time.Now(), map[string]int{}
-	for _, f := range shuffled(d, s.faults) { // one at a time
+	for _, f := range slices.Concat(transfers, shuffled(d, s.faults)) { // one at a time
 		storm.begin()
+		if cutsNodesOff(f.name) {
+			cutOff.Store(true)
+		}
 		in := &incident{cluster: c, storm: storm, dice: d.fork(), lasts: d.between(500*time.Millisecond, 4*time.Second)}
 		if f.run(in) {
 			faults[f.name]++
@@ -83,6 +102,7 @@ func simulateSkews(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		time.Sleep(time.Second)
 	}
 	r := result{StormTime: time.Since(stormBegan), Faults: faults}
+	stopOrders()
 	finish()
 	load.Report()
 	c.checkStores()

@@ -8,9 +8,6 @@ import (
 	"strconv"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
@@ -164,14 +161,8 @@ func auditBankByPages(ctx context.Context, c *txnClient) error {
 			page, err = kv.Scan(ctx, req)
 			return err
 		})
-		switch status.Code(err) {
-		case codes.OK:
-		case codes.OutOfRange:
-			return fmt.Errorf("%w: %w", client.ErrSnapshotLost, err)
-		case codes.InvalidArgument:
-			return err
-		default:
-			return fmt.Errorf("%w: %w", client.ErrUnavailable, err)
+		if err != nil {
+			return asClientError(err)
 		}
 		for _, row := range page.Rows {
 			balance, err := strconv.Atoi(string(row.Value))

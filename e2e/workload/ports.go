@@ -12,9 +12,12 @@ import (
 	"strings"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/rpc"
 )
 
@@ -79,6 +82,21 @@ func (p Ports) send(ctx context.Context, rnd *rand.Rand, r httpRequest) (body []
 		return err
 	})
 	return body, err
+}
+
+// asClientError wraps an error of KVService or of the HTTP API in one of the Go client, if a fault can explain it.
+func asClientError(err error) error {
+	code, httpStatus := status.Code(err), 0
+	if e, ok := errors.AsType[*httpError](err); ok {
+		httpStatus = e.status
+	}
+	switch {
+	case code == codes.OutOfRange, httpStatus == http.StatusGone:
+		return fmt.Errorf("%w: %w", client.ErrSnapshotLost, err)
+	case err == nil, code == codes.InvalidArgument, httpStatus == http.StatusBadRequest:
+		return err
+	}
+	return fmt.Errorf("%w: %w", client.ErrUnavailable, err)
 }
 
 // isNotDone reports whether an error of KVService or of the HTTP API says that a write has not happened and never will.

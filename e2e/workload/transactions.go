@@ -42,7 +42,7 @@ type Transactions struct {
 	Stamped bool
 	// NoWatches leaves out the watches, and NoFollowerReads the reads at followers. Both change how a leader treats intents.
 	NoWatches, NoFollowerReads bool
-	// Ports adds scans over gRPC. It may be nil.
+	// Ports adds scans over gRPC. It may be nil, except for RunOrders.
 	Ports *Ports
 
 	t         testing.TB

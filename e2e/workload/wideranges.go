@@ -66,8 +66,10 @@ func wideSpans() []span {
 func (s span) contains(key string) bool { return s.start <= key && key < s.end }
 func (s span) query() string            { return url.Values{"start": {s.start}, "end": {s.end}}.Encode() }
 
-func (w *WideRanges) rangeOf(s span) *client.Range {
-	r, err := w.db.Range([]byte(s.start), []byte(s.end))
+func (w *WideRanges) rangeOf(s span) *client.Range { return s.in(w.db) }
+
+func (s span) in(db *client.DB) *client.Range {
+	r, err := db.Range([]byte(s.start), []byte(s.end))
 	if err != nil {
 		panic(err) // the spans are constant
 	}
