@@ -6,7 +6,7 @@ cd "$sdk"
 
 protos=$(mktemp -d)
 trap 'rm -r "$protos"' EXIT
-cp ../api/shardd/v1/{kv,watch}.proto status.proto "$protos"
+cp ../api/shardd/v1/{calls,kv,watch}.proto status.proto "$protos"
 buf() { go tool -modfile=../tools/go.mod buf "$@"; }
 
 # Without the comments, the results change only when a message does.

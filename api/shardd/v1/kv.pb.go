@@ -31,7 +31,8 @@ type ReadOptions struct {
 	// before the call. The rows of a MultiGet or Scan need not be of one state, so they may show a part of a transaction.
 	MaxStalenessMs uint32 `protobuf:"varint,2,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
 	// The read is part of a transaction, and its response has an opaque read_token for Commit. For an absent key, Get then
-	// returns version 0 instead of NOT_FOUND. Leaders serve such reads, so state_token is the only other option allowed.
+	// returns version 0 instead of NOT_FOUND. Leaders serve such reads, so the only other options allowed are state_token
+	// and with_expiry.
 	Track bool `protobuf:"varint,3,opt,name=track,proto3" json:"track,omitempty"`
 	// Fill in expires_unix_ms.
 	WithExpiry bool `protobuf:"varint,4,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
@@ -135,7 +136,12 @@ type BeginRequest struct {
 	Release bool `protobuf:"varint,4,opt,name=release,proto3" json:"release,omitempty"`
 	// For libraries that run many short transactions, which then cost the nodes nothing to keep. The state lasts only 3 s,
 	// and reads do not renew it. While it is needed, pass its token to Begin after 250 ms, and then every 2 s.
-	CallerRenews  bool `protobuf:"varint,5,opt,name=caller_renews,json=callerRenews,proto3" json:"caller_renews,omitempty"`
+	CallerRenews bool `protobuf:"varint,5,opt,name=caller_renews,json=callerRenews,proto3" json:"caller_renews,omitempty"`
+	// If above 0, begin at the version that another Begin has returned, for example in another process. Both then see the same
+	// state, and each renews and releases its own token. Keep the other state until this call has returned, or its history may
+	// be lost. A read at a version that lies in the future fails with INVALID_ARGUMENT. A row that had just expired at the other
+	// Begin, and was not removed yet, may be absent from one of the two states only.
+	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -203,6 +209,13 @@ func (x *BeginRequest) GetCallerRenews() bool {
 		return x.CallerRenews
 	}
 	return false
+}
+
+func (x *BeginRequest) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
 }
 
 type BeginResponse struct {
@@ -2173,14 +2186,15 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"withExpiry\x12\x1f\n" +
 	"\vstate_token\x18\x05 \x01(\fR\n" +
 	"stateToken\x12\x16\n" +
-	"\x06latest\x18\x06 \x01(\bR\x06latest\"\x96\x01\n" +
+	"\x06latest\x18\x06 \x01(\bR\x06latest\"\xb0\x01\n" +
 	"\fBeginRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1f\n" +
 	"\vstate_token\x18\x03 \x01(\fR\n" +
 	"stateToken\x12\x18\n" +
 	"\arelease\x18\x04 \x01(\bR\arelease\x12#\n" +
-	"\rcaller_renews\x18\x05 \x01(\bR\fcallerRenews\"J\n" +
+	"\rcaller_renews\x18\x05 \x01(\bR\fcallerRenews\x12\x18\n" +
+	"\aversion\x18\x06 \x01(\x04R\aversion\"J\n" +
 	"\rBeginResponse\x12\x1f\n" +
 	"\vstate_token\x18\x01 \x01(\fR\n" +
 	"stateToken\x12\x18\n" +

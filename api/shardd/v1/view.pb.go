@@ -280,7 +280,7 @@ func (x *GetInViewRequest) GetKeys() [][]byte {
 
 type GetInViewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The rows that were found, in the order of the request. Absent keys are left out.
+	// The rows that were found, with their expiries, in the order of the request. Absent keys are left out.
 	Rows []*Row `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
 	// The number of keys, counted from the first, that this response covers. It is at least 1. Request the other keys
 	// again.
