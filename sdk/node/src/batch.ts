@@ -4,10 +4,10 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { ConditionFailedError, InvalidError, LockLostError } from "./errors.js";
 import { type BatchStep, BatchStepSchema, type CheckStep, type ModifyStep } from "./gen/kv_pb.js";
 import type { Lock } from "./lock.js";
-import { kv, type Nodes } from "./nodes.js";
+import { CALL_OPTIONS, kv, type Nodes } from "./nodes.js";
 import { type Keys, Span, spanOf } from "./span.js";
 import { type CallOptions, checkOptions, type Committed, type Data, type NoOptions, quote, toBytes, toCommitted } from "./values.js";
-import { toFlag, toInt64, toMillis, toVersion } from "./values.js";
+import { type Limits, toFlag, toInt64, toMillis, toVersion } from "./values.js";
 
 export interface TtlOptions {
   /** The row expires so long after the commit. For a counter or an append, that applies only if it creates the row. */
@@ -17,6 +17,11 @@ export interface TtlOptions {
 export interface PutOptions extends TtlOptions {
   /** The row keeps its expiry. Without this or ttlMs, it never expires. */
   keepTtl?: boolean | undefined;
+}
+
+export interface DeleteAllOptions {
+  /** Allows a range with an empty prefix, an empty start, or a bound that is null. Any of them may come from a missing value. */
+  unbounded?: boolean | undefined;
 }
 
 /** The key of a stamped put. */
@@ -40,11 +45,14 @@ export abstract class Writes {
   protected ended = false;
   readonly #locks = new Map<number, Lock>();
   #stampedPuts = 0;
+  #commit: Promise<Committed> | undefined;
   #committed: Committed | undefined;
+  readonly #noun: string;
 
   /** @internal */
-  constructor(span: Span) {
+  constructor(span: Span, noun: string) {
     this.span = span;
+    this.#noun = noun;
   }
 
   /** The result of the commit, once it has succeeded. */
@@ -54,13 +62,22 @@ export abstract class Writes {
 
   /** @internal */
   protected requireOpen(): void {
-    if (this.ended) throw new InvalidError(`the ${this.constructor.name.toLowerCase()} has ended`);
+    if (this.ended) throw new InvalidError(`the ${this.#noun} has ended`);
   }
 
   /** @internal */
   protected push(step: BatchStep): void {
     this.requireOpen();
     this.steps.push(step);
+  }
+
+  /**
+   * Runs the first commit, and gives later ones its result. A new error would say that nothing was written.
+   * @internal
+   */
+  protected once(commit: () => Promise<Committed>): Promise<Committed> {
+    if (!this.#commit) this.requireOpen();
+    return (this.#commit ??= commit());
   }
 
   /** @internal */
@@ -116,13 +133,15 @@ export abstract class Writes {
     return this.#step({ case: "delete", value: { key: this.span.key(key) } }, options);
   }
 
-  /** Removes all keys of a range. Only the DB itself stands for every key, because an empty prefix is usually a mistake. */
-  deleteAll(keys: Keys, options?: NoOptions): this {
+  /** Removes all keys of a range. Unless that is the DB itself, it must have both bounds, or the option unbounded. */
+  deleteAll(keys: Keys, options?: DeleteAllOptions): this {
+    checkOptions(options, ["unbounded"]);
     const span = this.span.require(spanOf(keys));
-    if (span.unbounded && span !== Span.ALL) {
-      throw new InvalidError("the range to delete has an empty prefix, or no bounds: to delete every key, use the DB itself");
+    const lacksBound = span.open || (span.unbounded && span !== Span.ALL);
+    if (!toFlag(options?.unbounded) && lacksBound && !span.empty) {
+      throw new InvalidError(`the range ${span.toString()} has an empty prefix or lacks a bound: to delete it, pass { unbounded: true }`);
     }
-    return span.empty ? this : this.#step({ case: "deleteRange", value: { ...span.bounds(), unbounded: true } }, options);
+    return span.empty ? this : this.#step({ case: "deleteRange", value: { ...span.bounds(), unbounded: true } });
   }
 
   /** Adds to a 64-bit counter in decimal text, without reading it. */
@@ -182,17 +201,26 @@ export abstract class Writes {
 /** Conditions and writes on keys of any shards. */
 export class Batch extends Writes {
   readonly #nodes: Nodes;
+  readonly #lowPriority: boolean;
 
   /** @internal */
-  constructor(nodes: Nodes, span: Span) {
-    super(span);
+  constructor(nodes: Nodes, span: Span, lowPriority = false) {
+    super(span, "batch");
     this.#nodes = nodes;
+    this.#lowPriority = lowPriority;
   }
 
-  /** Applies all steps or none. */
+  /** Applies all steps or none. A second call returns the result of the first, or throws its error. */
   async commit(options?: CallOptions): Promise<Committed> {
-    const limits = this.#nodes.limits(options);
-    this.requireOpen();
+    const limits = this.#nodes.limits(options, CALL_OPTIONS, this.#lowPriority);
+    return this.once(() => this.#nodes.hook.around("batch", limits, (traced) => this.apply(traced)));
+  }
+
+  /**
+   * Commits as a part of another call.
+   * @internal
+   */
+  apply(limits: Limits): Promise<Committed> {
     this.ended = true;
     return this.send(() => this.#nodes.write(kv.batch, { steps: this.steps }, limits));
   }

@@ -1,7 +1,5 @@
 /** The base class of all errors. Each one is a NotDoneError or an OutcomeUnknownError. */
-export class ShardError extends Error {
-  override readonly name: string = this.constructor.name;
-}
+export class ShardError extends Error {}
 
 /** A write may have happened, or may still happen. Pass this error to DB.retry to settle it. */
 export class OutcomeUnknownError extends ShardError {}
@@ -53,3 +51,22 @@ export class LockHeldError extends NotDoneError {}
 
 /** The lock has expired or was released. Another holder may have it now. */
 export class LockLostError extends NotDoneError {}
+
+// A minifier renames classes, but not the keys of an object.
+const classes = {
+  ShardError,
+  OutcomeUnknownError,
+  NotDoneError,
+  ConditionFailedError,
+  ConflictError,
+  HistoryLostError,
+  UnavailableError,
+  OverloadedError,
+  DeniedError,
+  InvalidError,
+  ArchiveDamagedError,
+  ClosedError,
+  LockHeldError,
+  LockLostError,
+};
+for (const [name, { prototype }] of Object.entries(classes)) prototype.name = name;

@@ -8,12 +8,16 @@
  * @module
  */
 
-export type { Batch, PutOptions, Stamped, TtlOptions } from "./batch.js";
+// TypeScript 7 loads Node.js's types only if a file or the user's configuration asks for them.
+/// <reference types="node" preserve="true" />
+
+export type { Batch, DeleteAllOptions, PutOptions, Stamped, TtlOptions } from "./batch.js";
 export { connect } from "./db.js";
-export type { ChangesOptions, ConnectOptions, DB, Range, VersionOptions, WatchOptions } from "./db.js";
+export type { BeginOptions, ChangesOptions, ConnectOptions, DB, Range, VersionOptions, WatchOptions } from "./db.js";
 export * from "./errors.js";
+export type { OnCall } from "./hook.js";
 export type { Lock, LockOptions } from "./lock.js";
 export type { Event } from "./streams.js";
 export type { Transaction } from "./transaction.js";
 export { UNCOMMITTED } from "./values.js";
-export type { CallOptions, Committed, Data, Row, ScanOptions } from "./values.js";
+export type { Call, CallOptions, Committed, Data, Operation, ReadOptions, Row, ScanOptions } from "./values.js";

@@ -3,11 +3,11 @@
 import { randomUUID } from "node:crypto";
 import { Batch } from "./batch.js";
 import { ConditionFailedError, InvalidError, LockHeldError, LockLostError, OutcomeUnknownError } from "./errors.js";
-import type { Limits, Nodes } from "./nodes.js";
+import type { Nodes } from "./nodes.js";
 import { sleep } from "./signals.js";
 import { Span } from "./span.js";
 import { follow, watch } from "./streams.js";
-import { quote, toBytes, toMillis } from "./values.js";
+import { type Limits, quote, toBytes, toMillis } from "./values.js";
 
 export interface LockOptions {
   /** If this process dies, the lock becomes free after so long. The default is 10 s, which survives the failure of a node. */
@@ -20,7 +20,7 @@ export interface LockOptions {
   signal?: AbortSignal | undefined;
 }
 
-/** The time in which an interrupted attempt tries to remove its row. */
+/** The time in which an interrupted attempt tries to remove its row, which expires otherwise. */
 const CLEAN_UP_MS = 1000;
 
 /**
@@ -76,7 +76,7 @@ export class Lock implements AsyncDisposable {
   async acquire(waitMs: number, limits: Limits): Promise<this> {
     const until = performance.now() + waitMs;
     while (!(await this.#try(limits))) {
-      if (!(await this.#becomesFree(until - performance.now(), limits.signal))) {
+      if (!(await this.#becomesFree(until - performance.now(), limits))) {
         throw new LockHeldError(`the lock ${quote(this.key)} is held`);
       }
     }
@@ -88,17 +88,17 @@ export class Lock implements AsyncDisposable {
     this.#renewed = performance.now();
     this.#token = 0n;
     try {
-      this.#token = (await this.#batch().ifAbsent(this.key).put(this.key, this.value, { ttlMs: this.#ttlMs }).commit(limits)).version;
+      this.#token = (await this.#batch().ifAbsent(this.key).put(this.key, this.value, { ttlMs: this.#ttlMs }).apply(limits)).version;
       while (this.#left() < this.#ttlMs / 2) await this.#renew(limits); // the write has waited, so little of the TTL may be left
       return true;
     } catch (error) {
       if (error instanceof ConditionFailedError || error instanceof LockLostError) return false;
-      if (this.#token || error instanceof OutcomeUnknownError) await this.#free(CLEAN_UP_MS).catch(() => undefined); // or it expires
+      if (this.#token || error instanceof OutcomeUnknownError) await this.#free({ timeoutMs: CLEAN_UP_MS }).catch(() => undefined);
       throw error;
     }
   }
 
-  async #becomesFree(waitMs: number, signal: AbortSignal | undefined): Promise<boolean> {
+  async #becomesFree(waitMs: number, { signal, timeoutMs }: Limits): Promise<boolean> {
     if (waitMs <= 0) return false;
     const over = new AbortController();
     void sleep(waitMs, over.signal, signal).then(() => {
@@ -106,7 +106,8 @@ export class Lock implements AsyncDisposable {
     });
     let taken = false;
     try {
-      for await (const event of follow(this.#nodes, watch, { ...Span.ofKey(this.key).bounds(), resetIfLost: true }, over.signal)) {
+      const request = { ...Span.ofKey(this.key).bounds(), resetIfLost: true };
+      for await (const event of follow(this.#nodes, watch, request, { timeoutMs, signal: over.signal })) {
         if ("key" in event) taken = "value" in event;
         else if (event.kind === "mark" && !taken) return true;
       }
@@ -121,7 +122,7 @@ export class Lock implements AsyncDisposable {
 
   async #renew(limits: Limits): Promise<void> {
     const sent = performance.now();
-    await this.#batch().ifHeld(this).touch(this.key, this.#ttlMs).commit(limits);
+    await this.#batch().ifHeld(this).touch(this.key, this.#ttlMs).apply(limits);
     this.#renewed = sent;
   }
 
@@ -138,21 +139,29 @@ export class Lock implements AsyncDisposable {
     this.#ended.abort(new LockLostError(`the lock ${quote(this.key)} was not renewed`, { cause }));
   }
 
-  async #free(timeoutMs: number): Promise<void> {
-    await this.#batch().ifHeld(this).delete(this.key).commit({ timeoutMs });
+  async #free(limits: Limits): Promise<void> {
+    await this.#batch().ifHeld(this).delete(this.key).apply(limits);
   }
 
-  /** Frees the lock, or fails with LockLostError if it was no longer held. After any other error, it expires. */
-  async release(): Promise<void> {
+  /**
+   * Frees the lock, and reports whether it was still held. If that is not certain, it returns false, and the lock expires.
+   * It never throws, because an error would make the work under the lock look as if it had not been done.
+   */
+  async release(): Promise<boolean> {
     const renewing = this.#renewing;
-    if (!renewing) return;
+    if (!renewing) return false;
     this.#renewing = undefined;
     this.#ended.abort(new LockLostError(`the lock ${quote(this.key)} was released`));
     await renewing;
-    await this.#free(this.#nodes.timeoutMs);
+    try {
+      await this.#nodes.hook.around("release", { timeoutMs: this.#nodes.timeoutMs }, (limits) => this.#free(limits));
+      return true;
+    } catch {
+      return false;
+    }
   }
 
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.release();
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.release();
   }
 }

@@ -1,28 +1,43 @@
-// Failover and retries.
+// Calls and their retries.
 
 import { randomUUID } from "node:crypto";
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
-import { Endpoint, type Headers, type Tls } from "./endpoint.js";
-import { ClosedError, InvalidError, ShardError, UnavailableError } from "./errors.js";
+import type { Connection } from "./connection.js";
+import { Endpoints } from "./endpoints.js";
+import { ClosedError, DeniedError, InvalidError, ShardError, UnavailableError } from "./errors.js";
+import { Call_Method } from "./gen/calls_pb.js";
 import { KVService } from "./gen/kv_pb.js";
-import { Failure, FIRST_LIMIT_MS, pause, Write } from "./retry.js";
-import { sleep } from "./signals.js";
-import { NO_BYTES } from "./span.js";
-import { type CallOptions, checkOptions, toBuffer, toMillis } from "./values.js";
+import { Hook, type OnCall } from "./hook.js";
+import { Code, Failure, FIRST_LIMIT_MS, pause, Write } from "./retry.js";
+import { sleep, within } from "./signals.js";
+import { StartingWatches, type WriteRequest } from "./starting.js";
+import type { Tls } from "./tls.js";
+import { type CallOptions, checkOptions, type Limits, toBuffer, toMillis } from "./values.js";
 
-const CLUSTER_HEADER = "shardd-cluster";
-const MAX_REQUEST_SIZE = 64 << 20;
-const RECONNECT_AFTER_MS = 3000;
-const NO_HEADERS: Headers = {};
+/** A message of the shared stream has at most 64 MiB. A larger one would end the stream, and fail other calls too. */
+const MAX_REQUEST_SIZE = 63 << 20;
 
 export const kv = KVService.method;
 export const CALL_OPTIONS = ["signal", "timeoutMs"];
 
-/** CallOptions that are checked, and have their defaults. */
-export interface Limits {
+const METHODS = new Map<DescMethod, Call_Method>([
+  [kv.multiGet, Call_Method.MULTI_GET],
+  [kv.scan, Call_Method.SCAN],
+  [kv.put, Call_Method.PUT],
+  [kv.delete, Call_Method.DELETE],
+  [kv.batch, Call_Method.BATCH],
+  [kv.begin, Call_Method.BEGIN],
+  [kv.commit, Call_Method.COMMIT],
+  [kv.claim, Call_Method.CLAIM],
+]);
+
+export interface Settings {
   timeoutMs: number;
-  signal?: AbortSignal | undefined;
+  discover: boolean;
+  tls: Tls | undefined;
+  token: (() => string | Promise<string>) | undefined;
+  onCall: OnCall | undefined;
 }
 
 type Method<I, O> = DescMethod & { input: I; output: O };
@@ -31,36 +46,36 @@ export function encode<I extends DescMessage>(schema: I, request: MessageInitSha
   return toBuffer(toBinary(schema, create(schema, request)));
 }
 
-/** Sends all calls to one endpoint, and moves to the next one when that fails. */
+/** Repeats each call until it has a final result, or its time is over. */
 export class Nodes {
-  current: Endpoint;
-  readonly #endpoints: Endpoint[];
+  readonly timeoutMs: number;
+  readonly hook: Hook;
+  readonly starting = new StartingWatches();
+  readonly #endpoints: Endpoints;
   readonly #closing = new AbortController();
   readonly closed: AbortSignal = this.#closing.signal;
-  readonly #token: (() => string | Promise<string>) | undefined;
-  #cluster = "any";
+  readonly #token: Settings["token"];
 
-  constructor(
-    addresses: readonly string[],
-    readonly timeoutMs: number,
-    tls: Tls | undefined,
-    token: (() => string | Promise<string>) | undefined,
-  ) {
+  constructor(addresses: readonly string[], { timeoutMs, discover, tls, token, onCall }: Settings) {
+    this.timeoutMs = timeoutMs;
+    this.hook = new Hook(onCall);
     this.#token = token;
-    this.#endpoints = addresses.map((address) => new Endpoint(address, tls));
-    this.current = this.#endpoints[Math.floor(Math.random() * addresses.length)] as Endpoint;
+    this.#endpoints = new Endpoints(addresses, tls, discover, () => this.#authorization());
   }
 
   /** Checks the options of a call that takes these names. */
-  limits(options: CallOptions | undefined, names: readonly string[] = CALL_OPTIONS): Limits {
+  limits(options: CallOptions | undefined, names: readonly string[], lowPriority: boolean): Limits {
     checkOptions(options, names);
     const { signal, timeoutMs = this.timeoutMs } = options ?? {};
     if (signal !== undefined && typeof signal.aborted !== "boolean") throw new TypeError("signal must be an AbortSignal");
-    return { timeoutMs: toMillis(timeoutMs), signal };
+    return { timeoutMs: toMillis(timeoutMs), signal, lowPriority };
   }
 
-  async headers(): Promise<Headers> {
-    return this.#token ? { authorization: `Bearer ${(await this.#token()).trim()}` } : NO_HEADERS;
+  async #authorization(): Promise<string> {
+    if (!this.#token) return "";
+    const token = (await this.#token()).trim();
+    if (!/^[!-~]+$/.test(token)) throw new InvalidError("the token is empty, or has characters that no token has");
+    return `Bearer ${token}`;
   }
 
   /** Makes a call that is safe to repeat without an id. */
@@ -76,11 +91,21 @@ export class Nodes {
   /** Makes a call that takes effect at most once. */
   async write<I extends DescMessage, O extends DescMessage>(
     method: Method<I, O>,
-    request: MessageInitShape<I> & { requestId?: string },
+    request: MessageInitShape<I> & WriteRequest & { requestId?: string },
     limits: Limits,
   ): Promise<MessageShape<O>> {
     request.requestId = randomUUID();
-    return fromBinary<O>(method.output, await this.repeat(new Write(method, encode<I>(method.input, request)), limits));
+    const payload = encode<I>(method.input, request);
+    const watches = this.starting.before(request);
+    if (watches) limits = await this.#after(watches, limits);
+    return fromBinary<O>(method.output, await this.repeat(new Write(method, payload, limits.lowPriority), limits));
+  }
+
+  /** Waits until some watches have begun, and returns the limits that are left. */
+  async #after(watches: Promise<unknown>, limits: Limits): Promise<Limits> {
+    const deadline = performance.now() + limits.timeoutMs;
+    if (await within(watches, limits.timeoutMs, this.closed, limits.signal)) return { ...limits, timeoutMs: deadline - performance.now() };
+    throw (this.interruption(limits.signal) ?? new Failure(new UnavailableError("an earlier watch of these keys has not begun"))).error;
   }
 
   repeat(write: Write, limits: Limits): Promise<Buffer> {
@@ -89,34 +114,30 @@ export class Nodes {
 
   async #send(method: DescMethod, payload: Buffer, limits: Limits, write: Write | undefined, once: boolean): Promise<Buffer> {
     if (payload.length > MAX_REQUEST_SIZE) {
-      // gRPC's refusal would look like an overload with an unknown outcome.
       throw new InvalidError(`the request has ${payload.length} bytes, but a value may have 1 MiB, and a batch 4 MiB`);
     }
     const { signal } = limits;
     const deadline = performance.now() + limits.timeoutMs;
+    let refusals: Refusals | undefined;
     for (let failures = 1, limit = FIRST_LIMIT_MS; ; failures++) {
-      const endpoint = this.current;
-      let failure: Failure | undefined;
-      try {
-        const headers = this.#token ? await this.headers() : NO_HEADERS;
-        failure = this.interruption(signal);
-        if (!failure && !endpoint.checked) failure = await this.check(endpoint, headers, deadline, signal);
-        if (write?.maybeDone && write.timeLeft() < limit) {
-          failure = new Failure(new UnavailableError("it is too old to be repeated: read its keys"), true);
-        }
-        if (!failure) {
-          const left = Math.min(limit, deadline - performance.now());
-          const result = await endpoint.call(method, payload, headers, left, [this.closed, signal]);
-          if (!(result instanceof Failure)) return result;
-          if (write && !result.refused) write.maybeDone = true;
-          failure = result;
-        }
-      } catch (error) {
-        failure = new Failure(error, true); // from the function for tokens
+      const route = this.#openRoute(signal) ?? (await this.route(deadline, signal));
+      let { failure } = route;
+      if (write?.maybeDone && write.timeLeft() < limit) {
+        failure = new Failure(new UnavailableError("it is too old to be repeated: read its keys"), true);
       }
-      failure = this.failed(endpoint, failure, signal);
+      if (!(failure ??= this.interruption(signal))) {
+        const left = Math.min(limit, deadline - performance.now());
+        const connection = route.connection as Connection;
+        const result = await connection.call(METHODS.get(method) as Call_Method, payload, route.authorization, left, limits);
+        if (!(result instanceof Failure)) return result;
+        if (write && !result.refused) write.maybeDone = true;
+        failure = result;
+      }
+      refusals ??= new Map();
+      failure = this.failed(route, failure, signal, refusals);
       const wait = pause(failures);
       if (failure.final || once || performance.now() + wait >= deadline) {
+        failure = this.worst(failure, refusals);
         const error = write ? write.error(failure) : failure.error;
         // The error was made in a callback, whose stack does not show the caller.
         if (error instanceof ShardError && error !== this.closed.reason) Error.captureStackTrace(error);
@@ -133,46 +154,72 @@ export class Nodes {
     return aborted.aborted ? new Failure(aborted.reason, true) : undefined;
   }
 
-  /**
-   * Asks a new or failed endpoint for no keys, to learn whether it is up and belongs to the right cluster.
-   * If this fails, the real call was never sent. So a write to a cluster that is down is known not to have happened.
-   */
-  async check(endpoint: Endpoint, headers: Headers, deadline: number, signal: AbortSignal | undefined): Promise<Failure | undefined> {
-    let cluster = this.#cluster; // a proxy may drop the header
-    const began = performance.now();
-    const timeoutMs = Math.min(FIRST_LIMIT_MS, deadline - began);
-    const asked = { ...headers, [CLUSTER_HEADER]: cluster };
-    const result = await endpoint.call(kv.multiGet, NO_BYTES, asked, timeoutMs, [this.closed, signal], ({ [CLUSTER_HEADER]: said }) => {
-      if (typeof said === "string") cluster = said;
-    });
-    if (result instanceof Failure) {
-      // The node may hang, the connection may be dead without notice, or its name may have a better address.
-      if (!result.final && performance.now() - (endpoint.failingSince ??= began) > RECONNECT_AFTER_MS) endpoint.disconnect();
-      return result;
-    }
-    if (this.#cluster !== "any" && this.#cluster !== cluster) {
-      return new Failure(new UnavailableError(`${endpoint.address} belongs to another cluster`));
-    }
-    this.#cluster = cluster;
-    endpoint.checked = true;
-    endpoint.failingSince = undefined;
-    return this.interruption(signal);
+  /** Returns the route of the next attempt if it needs no waiting. */
+  #openRoute(signal: AbortSignal | undefined): Route | undefined {
+    if (this.#token || this.interruption(signal)) return undefined;
+    const connection = this.#endpoints.current("");
+    return connection.state === "open" ? { connection, authorization: "" } : undefined;
   }
 
-  /** Moves on if another endpoint may do better, and returns the failure to report. */
-  failed(endpoint: Endpoint, failure: Failure, signal: AbortSignal | undefined): Failure {
-    const final = failure.final ? failure : this.interruption(signal);
-    if (final) return final;
-    if (!failure.fromNode) endpoint.checked = false;
-    if (this.current === endpoint) {
-      this.current = this.#endpoints[(this.#endpoints.indexOf(endpoint) + 1) % this.#endpoints.length] as Endpoint;
-      this.current.checked = false; // it may be the cause, and a check gives up sooner than a later attempt
+  /** Gets a token, and waits for an open connection. */
+  async route(deadline: number, signal: AbortSignal | undefined): Promise<Route> {
+    let authorization = "";
+    try {
+      if (this.#token) {
+        const token = await within(this.#authorization(), deadline - performance.now(), this.closed, signal);
+        if (!token) throw new UnavailableError("the function for tokens has not returned in time");
+        authorization = token.value;
+      }
+    } catch (error) {
+      return { authorization, failure: this.interruption(signal) ?? new Failure(error, true) };
     }
-    return failure;
+    const interruption = this.interruption(signal);
+    if (interruption) return { authorization, failure: interruption };
+    const connection = this.#endpoints.current(authorization);
+    if (connection.state === "open") return { connection, authorization };
+    const ms = Math.ceil(Math.min(FIRST_LIMIT_MS, deadline - performance.now()));
+    const opening = await within(connection.opening, ms, this.closed, signal);
+    let status = opening ? opening.value : { code: Code.UNAVAILABLE, message: `no response within ${ms} ms` };
+    if (status?.code === Code.UNIMPLEMENTED) {
+      const message = `${connection.address} runs an older release than this package needs: upgrade the nodes first`;
+      status = { code: status.code, message, onlyHere: true };
+    }
+    const failure = status && Failure.of(status, connection.address);
+    if (failure) failure.settled = false; // the status is not about a call
+    return { connection, authorization, failure };
+  }
+
+  /** Moves on if another node may do better, and returns the failure to act on. */
+  failed({ connection }: Route, failure: Failure, signal: AbortSignal | undefined, refusals: Refusals): Failure {
+    if (connection && failure.error instanceof DeniedError && this.#endpoints.retireIfOutdated(connection)) {
+      return new Failure(failure.error); // a renewed certificate may do better
+    }
+    const final = failure.final ? failure : this.interruption(signal);
+    if (final || !connection) return final ?? failure;
+    this.#endpoints.failed(connection);
+    if (!failure.onlyHere) return failure;
+    refusals.set(connection.address, failure);
+    return this.#endpoints.rotation().every(({ address }) => refusals.has(address)) ? new Failure(failure.error, true) : failure;
+  }
+
+  /** Returns the failure to report. If most nodes refuse the client, one that is down must not hide that. */
+  worst(last: Failure, refusals: Refusals): Failure {
+    const mostRefuse = 2 * refusals.size > this.#endpoints.rotation().length;
+    return !last.final && mostRefuse ? new Failure(refusals.values().next().value?.error, true) : last;
   }
 
   close(): void {
     this.#closing.abort(new ClosedError("the client is closed"));
-    for (const endpoint of this.#endpoints) endpoint.disconnect();
+    this.#endpoints.close();
   }
 }
+
+/** Where an attempt goes. Without a failure, it has a connection that has opened. */
+export interface Route {
+  connection?: Connection;
+  authorization: string;
+  failure?: Failure | undefined;
+}
+
+/** The endpoints that cannot serve this client at all, as far as one call has found. */
+export type Refusals = Map<string, Failure>;

@@ -17,7 +17,7 @@ export class Overlay {
   add(write: BatchStep): void {
     const { step } = write;
     if (step.case === "deleteRange") {
-      const span = new Span(toBuffer(step.value.start), step.value.end.length > 0 ? toBuffer(step.value.end) : null);
+      const span = Span.ofBounds(step.value);
       this.#cleared = [...this.#cleared, span].sort((a, b) => a.start.compare(b.start));
       for (const name of this.#steps.keys()) if (span.has(keyOf(name))) this.#steps.delete(name);
     } else if (step.case === "put" || step.case === "delete" || step.case === "modify") {
@@ -65,13 +65,27 @@ export class Overlay {
     if (this.hides(key)) stored = undefined;
     const steps = this.#steps.get(nameOf(key));
     if (!steps) return stored;
-    const value = steps.reduce<Uint8Array | undefined>(apply, stored?.value);
-    return value && { key, value: Buffer.from(value), version: UNCOMMITTED, expires: undefined };
+    let value: Uint8Array | undefined = stored?.value;
+    let expires = stored?.expires;
+    for (const step of steps) {
+      expires = expiryAfter(step, value !== undefined, expires);
+      value = apply(value, step);
+    }
+    return value && { key, value: Buffer.from(value), version: UNCOMMITTED, expires };
   }
 }
 
+/** A put without a TTL of its own keeps the stored expiry. */
 function replaces({ step }: BatchStep): boolean {
-  return step.case !== "modify" || step.value.operation.case === "put";
+  return step.case !== "modify" || (step.value.operation.case === "put" && step.value.ttlMs > 0n);
+}
+
+/** A TTL counts from the commit, so the result is what a commit now would give. */
+function expiryAfter({ step }: BatchStep, exists: boolean, expires: Date | undefined): Date | undefined {
+  if (step.case !== "modify") return undefined;
+  const { ttlMs, operation } = step.value;
+  const applies = !exists || operation.case === "put" || operation.case === "touch";
+  return ttlMs > 0n && applies ? new Date(Date.now() + Number(ttlMs)) : expires;
 }
 
 function apply(value: Uint8Array | undefined, { step }: BatchStep): Uint8Array | undefined {

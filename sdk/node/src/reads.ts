@@ -1,20 +1,17 @@
-// Reads that take several responses, and gets that share one.
+// Reads that take several responses.
 
 import { InvalidError } from "./errors.js";
 import type { MultiGetResponse } from "./gen/kv_pb.js";
-import { kv, type Limits, type Nodes } from "./nodes.js";
+import { kv, type Nodes } from "./nodes.js";
 import { FIRST_LIMIT_MS } from "./retry.js";
-import { onAbort } from "./signals.js";
 import { NO_BYTES, Span } from "./span.js";
-import { type Row, type ScanOptions, toBytes, toFlag, toRow } from "./values.js";
+import { type Limits, type ReadOptions, type Row, type ScanOptions, toBytes, toFlag, toMillis, toRow } from "./values.js";
 
 /** The most keys in one MultiGet. */
 export const MAX_KEYS = 1024;
 const PAGE_ROWS = 1000;
 const RENEW_AFTER_MS = 250;
 const RENEW_EVERY_MS = 2000;
-/** The options of gets that are independent of each other. */
-const LATEST = { latest: true, withExpiry: true };
 
 export const SCAN_OPTIONS = ["after", "limit", "reverse", "keysOnly"];
 
@@ -33,6 +30,22 @@ export function toScan(span: Span, options: ScanOptions = {}): Scan {
   return { span: after === undefined ? span : span.after(toBytes(after), reverse), limit, reverse, keysOnly: toFlag(options.keysOnly) };
 }
 
+/** The fields of the message ReadOptions that are the same for all requests of a reader. */
+export interface Mode {
+  track?: boolean;
+  latest?: boolean;
+  atFollower?: boolean;
+  maxStalenessMs?: number;
+}
+
+export function toMode({ atFollower, staleMs }: ReadOptions = {}, latest = false): Mode {
+  if (staleMs === undefined) return { atFollower: toFlag(atFollower), latest };
+  toMillis(staleMs);
+  if (staleMs < 1) throw new InvalidError(`staleMs is ${staleMs}, but must be at least 1`);
+  // It is rounded down, because it bounds the age of the rows.
+  return { atFollower: toFlag(atFollower), maxStalenessMs: Math.min(Math.floor(staleMs), 2 ** 32 - 1) };
+}
+
 /** Returns the rows of the keys that a paged response covers. The response has those that exist, in the same order. */
 function rowsIn(response: MultiGetResponse, keys: Buffer[]): (Row | undefined)[] {
   let next = 0;
@@ -45,167 +58,135 @@ function rowsIn(response: MultiGetResponse, keys: Buffer[]): (Row | undefined)[]
 }
 
 /**
- * Reads one consistent snapshot. Without a token, the first response chooses it.
+ * Reads one consistent snapshot. Without begin, the first response chooses it.
  *
  * Most readers end within milliseconds, so the nodes register none at first. They keep the history of the last three seconds
- * anyway. A reader that lasts longer is renewed in the background, and released when it ends.
+ * anyway. A reader that lasts longer is renewed, which keeps it for a minute, and released when it ends.
+ *
+ * A timer renews an idle reader. But no timer runs while a loop does synchronous work on rows that have already arrived, even
+ * with an await for each. So each read, and each row of a scan, also checks whether a renewal is due.
  */
 export class Reader {
-  token: Uint8Array = NO_BYTES;
   readonly readTokens: Uint8Array[] = [];
-  #renewal: NodeJS.Timeout | undefined;
+  #token: Uint8Array = NO_BYTES;
+  #timer: NodeJS.Timeout | undefined;
+  #due = Infinity;
   #registered = false;
   #ended = false;
 
   constructor(
     readonly nodes: Nodes,
     readonly limits: Limits,
-    readonly mode: { track?: boolean; latest?: boolean } = {},
+    readonly mode: Mode,
   ) {}
 
-  use(token: Uint8Array): void {
-    if (token.length === 0 || this.token.length > 0) return;
-    this.token = token;
-    Reader.#renewLater(new WeakRef(this), RENEW_AFTER_MS);
+  /** Whether all its rows must be of one state. */
+  get consistent(): boolean {
+    return !this.mode.latest && !this.mode.maxStalenessMs;
+  }
+
+  /**
+   * Fixes the snapshot, and returns its version.
+   * @param register The nodes keep the snapshot from the start, and each read renews it.
+   * @param version The version of another reader's snapshot.
+   */
+  async begin(span: Span, limits: Limits, register = false, version = 0n): Promise<bigint> {
+    const response = await this.nodes.read(kv.begin, { ...span.bounds(), callerRenews: !register, version }, limits);
+    this.#registered = register;
+    this.#use(response.stateToken);
+    if (this.#ended) this.end();
+    return response.version;
+  }
+
+  #use(token: Uint8Array): void {
+    if (token.length === 0 || this.#token.length > 0) return;
+    this.#token = Buffer.from(token); // a copy, or the token would keep the whole response in memory
+    this.#renewAfter(RENEW_AFTER_MS);
+  }
+
+  #renewAfter(ms: number): void {
+    clearTimeout(this.#timer);
+    this.#due = performance.now() + ms;
+    this.#timer = setTimeout(Reader.#wake, ms, new WeakRef(this)).unref();
   }
 
   /** The timer keeps neither the process nor an abandoned reader alive. */
-  static #renewLater(weak: WeakRef<Reader>, ms: number): void {
-    const timer = setTimeout(() => {
-      const open = weak.deref();
-      if (open) void open.#renew(weak);
-    }, ms);
-    (weak.deref() as Reader).#renewal = timer.unref();
+  static readonly #wake = (weak: WeakRef<Reader>): void => {
+    const reader = weak.deref();
+    if (reader) void reader.#renew();
+  };
+
+  /** Returns a promise to wait for if a renewal is due. The wait lets the event loop send it. */
+  renewIfDue(): Promise<void> | undefined {
+    return performance.now() >= this.#due ? this.#renew() : undefined;
   }
 
-  async #renew(weak: WeakRef<Reader>): Promise<void> {
-    if (this.#ended || this.nodes.interruption(this.limits.signal)) return;
+  /** After an error, there is another renewal soon, or the reader finds out with its next read. */
+  async #renew(): Promise<void> {
+    const { signal } = this.limits;
+    if (this.#ended || this.nodes.interruption(signal)) return;
     this.#registered = true;
-    await this.#tell({ stateToken: this.token });
-    Reader.#renewLater(weak, RENEW_EVERY_MS);
-  }
-
-  /** After an error, the reader finds out with its next read. */
-  async #tell(request: { stateToken: Uint8Array; release?: boolean }): Promise<void> {
-    await this.nodes.read(kv.begin, request, { timeoutMs: this.nodes.timeoutMs }).catch(() => undefined);
+    this.#renewAfter(RENEW_EVERY_MS);
+    await this.nodes.read(kv.begin, { stateToken: this.#token }, { timeoutMs: FIRST_LIMIT_MS, signal }).catch(() => undefined);
   }
 
   end(): void {
-    if (this.#registered && !this.#ended) void this.#tell({ stateToken: this.token, release: true });
     this.#ended = true;
-    clearTimeout(this.#renewal);
+    clearTimeout(this.#timer);
+    if (!this.#registered) return;
+    this.#registered = false;
+    const release = { stateToken: this.#token, release: true };
+    this.nodes.read(kv.begin, release, { timeoutMs: FIRST_LIMIT_MS }).catch(() => undefined); // it expires otherwise
   }
 
   #options() {
-    return { ...this.mode, stateToken: this.token, withExpiry: !this.mode.track };
+    return { ...this.mode, stateToken: this.#token, withExpiry: true };
   }
 
   #note(response: { stateToken: Uint8Array; readToken: Uint8Array }): void {
-    this.use(response.stateToken);
-    // A copy, or the token would keep the whole response in memory.
+    this.#use(response.stateToken);
     if (this.mode.track) this.readTokens.push(Buffer.from(response.readToken));
   }
 
-  async get(keys: Buffer[]): Promise<(Row | undefined)[]> {
+  /** Without a token, the node would read a further page from the present. */
+  #requireToken(): void {
+    if (this.#token.length > 0 || !this.consistent) return;
+    throw new InvalidError("the nodes cannot read several pages in one state yet: finalize their upgrade, or scan with latest");
+  }
+
+  async get(keys: Buffer[], limits: Limits): Promise<(Row | undefined)[]> {
     const rows: (Row | undefined)[] = [];
+    const renewal = this.renewIfDue();
+    if (renewal) await renewal;
     while (rows.length < keys.length) {
+      if (rows.length > 0) this.#requireToken();
       const asked = keys.slice(rows.length, rows.length + MAX_KEYS);
-      const response = await this.nodes.read(kv.multiGet, { keys: asked, read: this.#options(), paged: true }, this.limits);
+      const response = await this.nodes.read(kv.multiGet, { keys: asked, read: this.#options(), paged: true }, limits);
       this.#note(response);
       rows.push(...rowsIn(response, asked));
     }
     return rows;
   }
 
-  async *scan({ span, limit, reverse, keysOnly }: Scan): AsyncGenerator<Row, void> {
-    while (!span.empty && limit > 0) {
+  async *scan({ span, limit, reverse, keysOnly }: Scan, limits: Limits): AsyncGenerator<Row, void> {
+    for (let first = true; !span.empty && limit > 0; first = false) {
+      if (!first) this.#requireToken();
       const request = { ...span.bounds(), limit: Math.min(limit, PAGE_ROWS), reverse, keysOnly, read: this.#options() };
-      const page = await this.nodes.read(kv.scan, request, this.limits);
+      const begun = this.#token.length > 0;
+      const page = await this.nodes.read(kv.scan, request, limits);
       this.#note(page);
+      limit -= page.rows.length;
+      // The work on one row may take longer than the nodes keep a snapshot that they have not registered.
+      if (begun && !this.#registered && page.next.length > 0 && limit > 0) await this.#renew();
       for (const row of page.rows) {
-        this.limits.signal?.throwIfAborted();
+        const renewal = this.renewIfDue();
+        if (renewal) await renewal;
+        limits.signal?.throwIfAborted();
         yield toRow(row);
       }
       if (page.next.length === 0) return;
       const next = Buffer.from(page.next);
       span = reverse ? new Span(span.start, next) : new Span(next, span.end);
-      limit -= page.rows.length;
     }
-  }
-}
-
-/** Tells a get its row, or that it must continue alone because it is the only one or the shared call has not served it. */
-type Settle = (result: Row | undefined | "only" | "unserved") => void;
-
-interface Joined {
-  timeoutMs: number;
-  keys: Buffer[];
-  gets: Settle[];
-}
-
-/**
- * Sends the gets of one iteration of the event loop as one MultiGet.
- *
- * A shared call fails as a whole, even if only one key is denied or has no leader. So it gets a single attempt, after which
- * each get continues alone. Nothing is shared until those have ended, or the same key would delay others again.
- */
-export class Gets {
-  #joining: Joined | undefined;
-  #stragglers = 0;
-
-  constructor(readonly nodes: Nodes) {}
-
-  async get(key: Buffer, limits: Limits): Promise<Row | undefined> {
-    const { timeoutMs, signal } = limits;
-    if (this.#stragglers > 0 || (this.#joining && this.#joining.timeoutMs !== timeoutMs)) return this.#alone(key, limits);
-    const began = performance.now();
-    let stopListening: (() => void) | undefined;
-    const result = await new Promise<Parameters<Settle>[0]>((resolve) => {
-      const joined = this.#join(timeoutMs);
-      joined.keys.push(key);
-      joined.gets.push(resolve);
-      if (signal) {
-        stopListening = onAbort([signal], () => {
-          resolve("only"); // which throws the reason
-        });
-      }
-    });
-    stopListening?.();
-    if (result === "only") return this.#alone(key, limits);
-    if (result !== "unserved") return result;
-    this.#stragglers++;
-    try {
-      return await this.#alone(key, { timeoutMs: timeoutMs - (performance.now() - began), signal });
-    } finally {
-      this.#stragglers--;
-    }
-  }
-
-  #join(timeoutMs: number): Joined {
-    if (this.#joining && this.#joining.keys.length < MAX_KEYS) return this.#joining;
-    const joined = { timeoutMs, keys: [], gets: [] };
-    setImmediate(() => {
-      if (this.#joining === joined) this.#joining = undefined;
-      void this.#together(joined);
-    });
-    return (this.#joining = joined);
-  }
-
-  async #together({ timeoutMs, keys, gets }: Joined): Promise<void> {
-    if (gets.length === 1) {
-      gets[0]?.("only");
-      return;
-    }
-    const limits = { timeoutMs: Math.min(FIRST_LIMIT_MS, timeoutMs / 2) };
-    const response = await this.nodes.read(kv.multiGet, { keys, read: LATEST, paged: true }, limits, true).catch(() => undefined);
-    const rows = response ? rowsIn(response, keys) : [];
-    gets.forEach((settle, i) => {
-      settle(i < rows.length ? rows[i] : "unserved");
-    });
-  }
-
-  async #alone(key: Buffer, limits: Limits): Promise<Row | undefined> {
-    const [row] = (await this.nodes.read(kv.multiGet, { keys: [key], read: LATEST }, limits)).rows;
-    return row && toRow(row);
   }
 }

@@ -15,7 +15,6 @@ const REPEAT_FOR_MS = 9 * 60_000;
 
 /** The status codes of gRPC that the client tells apart. */
 export const Code = {
-  CANCELLED: 1,
   UNKNOWN: 2,
   INVALID_ARGUMENT: 3,
   DEADLINE_EXCEEDED: 4,
@@ -42,14 +41,25 @@ const FINAL: Partial<Record<Code, typeof errors.NotDoneError>> = {
   [Code.UNAUTHENTICATED]: errors.DeniedError,
 };
 
+/** The status of a call or stream. */
+export interface Status {
+  code: Code;
+  message: string;
+  /** An encoded google.rpc.Status. */
+  details?: Uint8Array;
+  /** This node cannot serve the client at all, but another one may. */
+  onlyHere?: boolean;
+}
+
 /** What one attempt has ended with. */
 export class Failure {
   /** This attempt has written nothing. */
   refused = false;
   /** No attempt has written anything. */
   settled = false;
-  fromNode = false;
   needsTime = false;
+  /** See Status. */
+  onlyHere = false;
 
   /** @param final Another attempt would fail in the same way. */
   constructor(
@@ -57,29 +67,35 @@ export class Failure {
     readonly final = false,
   ) {}
 
-  static of(code: Code, details: string, address: string, encodedStatus?: Buffer): Failure {
-    const info = encodedStatus && outcomeIn(encodedStatus);
+  static notDone({ details }: Status): boolean {
+    return outcomeIn(details)?.reason === "NOT_DONE";
+  }
+
+  static of({ code, message, details, onlyHere = false }: Status, address: string): Failure {
+    const info = outcomeIn(details);
     const { step, version } = info?.metadata ?? {};
     const FinalError = FINAL[code];
     let failure: Failure;
     if (step && version) {
-      failure = new Failure(new errors.ConditionFailedError(details, Number(step), BigInt(version)), true);
+      failure = new Failure(new errors.ConditionFailedError(message, Number(step), BigInt(version)), true);
     } else if (FinalError) {
-      failure = new Failure(new FinalError(details), true);
+      failure = new Failure(new FinalError(message), !onlyHere);
     } else {
       const PassingError = code === Code.RESOURCE_EXHAUSTED ? errors.OverloadedError : errors.UnavailableError;
-      failure = new Failure(new PassingError(`${address}: ${details}`));
+      failure = new Failure(new PassingError(`${address}: ${message}`));
     }
-    failure.fromNode = info !== undefined || failure.final;
-    failure.refused = failure.fromNode && code !== Code.UNKNOWN;
+    const fromNode = info !== undefined || failure.final;
+    failure.onlyHere = onlyHere;
+    failure.refused = fromNode && code !== Code.UNKNOWN;
     failure.settled = failure.final && info?.reason === "NOT_DONE" && FinalError !== errors.DeniedError;
-    failure.needsTime = failure.fromNode || code === Code.DEADLINE_EXCEEDED;
+    failure.needsTime = fromNode || code === Code.DEADLINE_EXCEEDED;
     return failure;
   }
 }
 
 /** Returns a node's ErrorInfo. The statuses that gRPC itself makes have none. */
-function outcomeIn(encoded: Buffer): ErrorInfo | undefined {
+function outcomeIn(encoded: Uint8Array | undefined): ErrorInfo | undefined {
+  if (!encoded) return undefined;
   return fromBinary(StatusSchema, encoded)
     .details.filter((detail) => detail.typeUrl.endsWith("/google.rpc.ErrorInfo"))
     .map((detail) => fromBinary(ErrorInfoSchema, detail.value))
@@ -99,6 +115,7 @@ export class Write {
   constructor(
     readonly method: DescMethod,
     readonly payload: Buffer,
+    readonly lowPriority: boolean | undefined,
   ) {}
 
   timeLeft(): number {

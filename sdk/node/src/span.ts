@@ -1,5 +1,5 @@
 import { InvalidError } from "./errors.js";
-import { type Data, quote, toBytes } from "./values.js";
+import { type Data, quote, toBuffer, toBytes } from "./values.js";
 
 const MAX_KEY_SIZE = 4096;
 export const NO_BYTES: Buffer = Buffer.alloc(0);
@@ -8,10 +8,17 @@ export const NO_BYTES: Buffer = Buffer.alloc(0);
 export class Span {
   static readonly ALL = new Span(NO_BYTES, null);
 
+  /** @param open The caller has left out a bound, which may have been a mistake. */
   constructor(
     readonly start: Buffer,
     readonly end: Buffer | null,
+    readonly open = false,
   ) {}
+
+  /** Is the inverse of bounds. */
+  static ofBounds({ start, end }: { start: Uint8Array; end: Uint8Array }): Span {
+    return new Span(toBuffer(start), end.length > 0 ? toBuffer(end) : null);
+  }
 
   static ofPrefix(prefix: Buffer): Span {
     const last = prefix.findLastIndex((byte) => byte !== 0xff);

@@ -1,20 +1,30 @@
 import { Writes } from "./batch.js";
 import { ConflictError, HistoryLostError, InvalidError } from "./errors.js";
 import type { BatchStep } from "./gen/kv_pb.js";
-import { kv, type Limits, type Nodes } from "./nodes.js";
+import { kv, type Nodes } from "./nodes.js";
 import { Overlay } from "./overlay.js";
 import { Reader, type Scan, SCAN_OPTIONS, toScan } from "./reads.js";
 import { FIRST_LIMIT_MS } from "./retry.js";
 import { sleep } from "./signals.js";
 import { Keys, NO_BYTES, type Span, spanOf } from "./span.js";
-import { checkOptions, type Committed, type Data, type NoOptions, type Row, type ScanOptions } from "./values.js";
+import { checkOptions, type Committed, type Data, type Limits, type NoOptions, type Row, type ScanOptions } from "./values.js";
 
 /** The number of conflicts after which an update makes other writers wait. */
 const CLAIM_AFTER = 2;
 
+/** @internal */
+export interface Kind {
+  writable: boolean;
+  /** It belongs to update or read, which end it. */
+  managed: boolean;
+  /** See Reader.begin. */
+  register?: boolean;
+  version?: bigint | undefined;
+}
+
 /**
- * Reads one consistent snapshot with its own writes on top, and buffers the writes until it commits. A read that fails also
- * fails the commit. Reads may run concurrently.
+ * Reads one consistent snapshot with its own writes on top, and buffers the writes until it commits. Reads may run
+ * concurrently. A read that has failed, or that is still in flight, fails the commit.
  */
 export class Transaction extends Writes implements Disposable {
   /** @internal */
@@ -24,58 +34,78 @@ export class Transaction extends Writes implements Disposable {
   /** @internal */
   claim: Uint8Array = NO_BYTES;
   readonly #overlay = new Overlay();
-  readonly #callerRenews: boolean;
-  #begun: Promise<void> | undefined;
+  readonly #kind: Kind;
+  #begun: Promise<bigint> | undefined;
+  /** The number of reads that somebody is waiting for. */
+  #reading = 0;
 
   /** @internal */
-  constructor(nodes: Nodes, span: Span, limits: Limits, writable: boolean, callerRenews = true) {
-    super(span);
-    this.#callerRenews = callerRenews;
-    this.reader = new Reader(nodes, limits, { track: writable });
+  constructor(nodes: Nodes, span: Span, limits: Limits, kind: Kind) {
+    super(span, "transaction");
+    this.#kind = kind;
+    this.reader = new Reader(nodes, limits, { track: kind.writable });
   }
 
   /** @internal */
   protected override push(step: BatchStep): void {
-    if (!this.reader.mode.track) throw new InvalidError("this transaction can only read: use update or begin");
+    if (!this.#kind.writable) throw new InvalidError("this transaction can only read: use update or begin");
     super.push(step);
     this.#overlay.add(step);
   }
 
   /** @internal */
-  begin(): Promise<void> {
+  begin(limits: Limits): Promise<bigint> {
     this.requireOpen();
-    const { nodes, limits } = this.reader;
-    const request = { ...this.span.bounds(), callerRenews: this.#callerRenews };
-    return (this.#begun ??= nodes.read(kv.begin, request, limits).then(({ stateToken }) => {
-      this.reader.use(stateToken);
-    }));
+    return (this.#begun ??= this.reader.begin(this.span, limits, this.#kind.register, this.#kind.version));
+  }
+
+  /**
+   * Returns the version of its snapshot. With the option at, another transaction reads the same state, also in another process
+   * or language. Keep this one open until the other has begun.
+   */
+  readVersion(): Promise<bigint> {
+    return this.#read(() => this.begin(this.reader.limits));
+  }
+
+  async #read<T>(read: () => Promise<T>): Promise<T> {
+    this.#reading++;
+    try {
+      return await read();
+    } catch (error) {
+      this.failure ??= { error };
+      throw error;
+    } finally {
+      this.#reading--;
+    }
   }
 
   /** Returns the value of a key, or undefined if it is absent. */
   async get(key: Data, options?: NoOptions): Promise<Buffer | undefined> {
-    return (await this.getRow(key, options))?.value;
+    return (await this.#get("get", [key], options))[0]?.value;
   }
 
   /** Returns the row of a key, or undefined if it is absent. */
   async getRow(key: Data, options?: NoOptions): Promise<Row | undefined> {
-    return (await this.getRows([key], options))[0];
+    return (await this.#get("get", [key], options))[0];
   }
 
   /** Returns the rows of the keys in the same order, with undefined for each absent key. */
   async getRows(keys: Iterable<Data>, options?: NoOptions): Promise<(Row | undefined)[]> {
+    return await this.#get("multi-get", keys, options);
+  }
+
+  #get(operation: "get" | "multi-get", keys: Iterable<Data>, options: NoOptions | undefined): Promise<(Row | undefined)[]> {
     checkOptions(options, []);
     const wanted = this.span.keys(keys);
     const overlay = this.#overlay.of(wanted); // writes during the read must not show in its result
     const asked = wanted.filter((key) => !overlay.hides(key));
-    try {
-      await this.begin();
-      const stored = await this.reader.get(asked);
+    const get = async (limits: Limits) => {
+      await this.begin(limits);
+      const stored = await this.reader.get(asked, limits);
       let next = 0;
       return wanted.map((key) => overlay.row(key, key === asked[next] ? stored[next++] : undefined));
-    } catch (error) {
-      this.failure ??= { error };
-      throw error;
-    }
+    };
+    return this.#read(() => this.reader.nodes.hook.around(operation, this.reader.limits, get));
   }
 
   /**
@@ -86,36 +116,46 @@ export class Transaction extends Writes implements Disposable {
     const [first, second] = args;
     const [span, options] = first instanceof Keys || args.length > 1 ? [spanOf(first as Keys), second] : [this.span, first];
     checkOptions(options, SCAN_OPTIONS);
-    return this.#scan(toScan(this.span.require(span), options));
+    const scan = toScan(this.span.require(span), options);
+    return this.reader.nodes.hook.aroundScan(this.reader.limits, (limits) => this.#scan(scan, limits));
   }
 
-  async *#scan(scan: Scan): AsyncGenerator<Row, void> {
+  async *#scan(scan: Scan, limits: Limits): AsyncGenerator<Row, void> {
     if (scan.limit === 0) return;
     const overlay = this.#overlay.of(this.#overlay.keys(scan.span));
     let count = 0;
+    this.#reading++;
     try {
-      await this.begin();
-      for await (const [key, stored] of this.#merge(scan, overlay)) {
+      await this.begin(limits);
+      for await (const [key, stored] of this.#merge(scan, overlay, limits)) {
         const row = overlay.row(key, stored);
         if (!row) continue;
-        yield scan.keysOnly ? { ...row, value: NO_BYTES } : row;
+        if (!stored) await this.reader.renewIfDue();
+        this.#reading--;
+        try {
+          yield scan.keysOnly ? { ...row, value: NO_BYTES } : row;
+        } finally {
+          this.#reading++;
+        }
         if (++count === scan.limit) return;
         this.requireOpen();
       }
     } catch (error) {
       this.failure ??= { error };
       throw error;
+    } finally {
+      this.#reading--;
     }
   }
 
   /** Yields each key that is stored or that the transaction has written, with its stored row. */
-  async *#merge({ span, limit, reverse, keysOnly }: Scan, overlay: Overlay): AsyncGenerator<[Buffer, Row?], void> {
+  async *#merge({ span, limit, reverse, keysOnly }: Scan, overlay: Overlay, limits: Limits): AsyncGenerator<[Buffer, Row?], void> {
     const [own, parts, direction] = [overlay.keys(span), overlay.kept(span), reverse ? -1 : 1];
     (reverse ? parts : own).reverse(); // the next own key is the last one
     limit += own.length; // each may hide a stored row
     keysOnly &&= own.length === 0; // a counter needs its stored value
     for (const part of parts) {
-      for await (const row of this.reader.scan({ span: part, limit, reverse, keysOnly })) {
+      for await (const row of this.reader.scan({ span: part, limit, reverse, keysOnly }, limits)) {
         for (let key = own.at(-1); key && direction * key.compare(row.key) <= 0; key = own.at(-1)) {
           own.pop();
           if (!key.equals(row.key)) yield [key];
@@ -126,13 +166,27 @@ export class Transaction extends Writes implements Disposable {
     for (const key of own.reverse()) yield [key];
   }
 
-  /** Applies the writes, or fails with ConflictError if something that was read has changed. Without steps, it sends nothing. */
+  /**
+   * Applies the writes, or fails with ConflictError if something that was read has changed. Without steps, it sends nothing.
+   * A second call returns the result of the first, or throws its error. The function of update or read must not call it.
+   */
   async commit(options?: NoOptions): Promise<Committed> {
     checkOptions(options, []);
+    if (this.committed) return this.committed;
+    if (this.#kind.managed) throw new InvalidError("update and read commit their transaction: return from the function instead");
+    return this.once(() => this.reader.nodes.hook.around("commit", this.reader.limits, (limits) => this.finish(limits)));
+  }
+
+  /** @internal */
+  async finish(limits: Limits): Promise<Committed> {
     this.requireOpen();
     this.rollback();
     if (this.failure) throw this.failure.error;
-    const { nodes, limits, readTokens } = this.reader;
+    if (this.#reading > 0 && this.#kind.writable) {
+      // The writes that follow that read would be left out.
+      throw new InvalidError("the transaction still has a read in flight: await each one, which forEach(async ...) does not");
+    }
+    const { nodes, readTokens } = this.reader;
     return this.send(() => {
       const { steps, claim } = this;
       this.claim = NO_BYTES; // the commit releases it
@@ -163,15 +217,18 @@ interface Claim {
 export async function update<T>(nodes: Nodes, span: Span, limits: Limits, run: Run<T>): Promise<T> {
   const deadline = performance.now() + limits.timeoutMs;
   let claim: Claim | undefined;
-  for (let conflicts = 0, callerRenews = true; ; ) {
-    const tx = new Transaction(nodes, span, limits, true, callerRenews);
+  for (let conflicts = 0, register = false; ; ) {
+    const tx = new Transaction(nodes, span, limits, { writable: true, managed: true, register });
     try {
       if (claim) tx.claim = (await nodes.read(kv.claim, claim, limits)).claim;
       const began = performance.now();
       const result = await (claim ? runClaimed(tx, claim, deadline, run) : run(tx));
       const took = performance.now() - began;
+      await new Promise<void>((resolve) => {
+        process.nextTick(resolve); // so that a callback whose read has just returned gets to its writes
+      });
       try {
-        await tx.commit();
+        await tx.finish(limits);
         return result;
       } catch (error) {
         if (!(error instanceof ConflictError) || performance.now() >= deadline) throw error;
@@ -180,7 +237,7 @@ export async function update<T>(nodes: Nodes, span: Span, limits: Limits, run: R
     } catch (error) {
       // A read has lost its snapshot, so whatever the function has made of that does not count.
       if (!(tx.failure?.error instanceof HistoryLostError) || performance.now() >= deadline) throw error;
-      callerRenews = false; // the function may have blocked the event loop, and so the renewals
+      register = true; // the function may have blocked the event loop, and so the renewals
     } finally {
       tx.rollback();
       if (tx.claim.length > 0) {

@@ -11,7 +11,7 @@ export interface Row {
   value: Buffer;
   /** Grows with each write of the key. */
   version: bigint;
-  /** The end of the row's TTL. Reads in update and begin leave it out. */
+  /** The end of the row's TTL, or undefined if it never expires. */
   expires: Date | undefined;
 }
 
@@ -34,6 +34,40 @@ export interface CallOptions {
   signal?: AbortSignal | undefined;
   /** How long a request is retried. The default is that of connect. */
   timeoutMs?: number | undefined;
+}
+
+/** Chooses the replica that serves a read. By default it is the leader. */
+export interface ReadOptions {
+  /** Reads from the replica nearest to the client's node. The read still includes every acknowledged write. */
+  atFollower?: boolean | undefined;
+  /** Accepts rows that miss the writes of so many milliseconds, from any replica. Several rows need not be of one state. */
+  staleMs?: number | undefined;
+}
+
+/** The name of a call. getRow is a get, and getRows a multi-get. */
+export type Operation =
+  | ("get" | "multi-get" | "scan")
+  | ("put" | "put-stamped" | "delete" | "delete-all" | "add" | "max" | "min" | "append" | "touch" | "batch" | "retry")
+  | ("update" | "read" | "begin" | "commit")
+  | ("lock" | "release");
+
+/** What the hook onCall gets. */
+export interface Call {
+  readonly operation: Operation;
+  /** The hook may set this W3C trace context. Nodes that trace then add their spans to that trace. */
+  traceparent: string;
+  tracestate: string;
+}
+
+/**
+ * CallOptions that are checked and have their defaults, and what else goes with each request of a call.
+ * @internal
+ */
+export interface Limits {
+  timeoutMs: number;
+  signal?: AbortSignal | undefined;
+  lowPriority?: boolean | undefined;
+  call?: Call;
 }
 
 export interface ScanOptions {
