@@ -261,6 +261,9 @@ func (n *fakeNode) applyLocked(op *wire.Op) wire.Answer {
 		if !have.Exists() {
 			return wire.Answer{Code: wire.NotFound}
 		}
+		if op.Flags&wire.FlagExpiry != 0 {
+			return wire.Answer{Arg: have.Version, Payload: slices.Concat(have.Bytes, make([]byte, 8))}
+		}
 		return wire.Answer{Arg: have.Version, Payload: have.Bytes}
 	case wire.OpScan:
 		return n.scanLocked(op)

@@ -49,7 +49,7 @@ func KeepTTL() WriteOption { return func(o *writeOptions) { o.put, o.arg = wire.
 // the row never expires.
 func ExpireAt(t time.Time) WriteOption {
 	return func(o *writeOptions) {
-		if o.put, o.arg = wire.OpPutUntil, max(1, wire.StampAt(t)); t.IsZero() {
+		if o.put, o.arg = wire.OpPutUntil, expiryOf(t); t.IsZero() {
 			o.put, o.arg = wire.OpPut, 0
 		} else if t.Year() > 9999 {
 			o.err = fmt.Errorf("the expiry is in the year %d, but the latest allowed year is 9999: %w", t.Year(), ErrInvalid)
@@ -92,8 +92,16 @@ func (s *versionSink) set(version uint64) {
 	}
 }
 
-// WithExpiry makes Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires.
+// WithExpiry makes Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires. A transaction always does.
 func WithExpiry() ReadOption { return readOption(func(m *router.ReadMode) { m.Expiry = true }) }
+
+// expiryOf is the inverse of expiresAt.
+func expiryOf(t time.Time) uint64 {
+	if t.IsZero() {
+		return 0
+	}
+	return max(1, wire.StampAt(t))
+}
 
 func expiresAt(expiry uint64) time.Time {
 	if expiry == 0 {

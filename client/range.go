@@ -18,7 +18,8 @@ type Value struct {
 	Bytes []byte
 	// Version grows with every write of the key and is never 0 for a key that exists.
 	Version uint64
-	// Expires is the row's expiry time. It is zero if the row has no TTL or was not read with WithExpiry.
+	// Expires is the row's expiry time. It is zero if the row has no TTL. A Range and the Scan of a Snapshot fill it in only with WithExpiry.
+	// For a TTL that a transaction has set itself, which starts at the commit, it is counted from now.
 	Expires time.Time
 }
 

@@ -190,7 +190,11 @@ func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err 
 		}
 		for _, i := range places[:n] {
 			if len(rows) > 0 && bytes.Equal(rows[0].Key, keys[i]) {
-				values[i], rows = Value{Bytes: rows[0].Value, Version: rows[0].Version}, rows[1:]
+				values[i] = Value{Bytes: rows[0].Value, Version: rows[0].Version}
+				if expires := rows[0].ExpiresUnixMs; expires != 0 {
+					values[i].Expires = time.UnixMilli(expires)
+				}
+				rows = rows[1:]
 			}
 		}
 		places = places[n:]

@@ -51,8 +51,8 @@ func (s *state) get(ctx context.Context, keys [][]byte) ([]Value, error) {
 func valuesOf(answers []wire.Answer, err error) ([]Value, error) {
 	values := make([]Value, len(answers))
 	for i := range answers {
-		if a := &answers[i]; a.Code == wire.OK {
-			values[i] = Value{Bytes: a.Payload, Version: a.Arg}
+		if a := answers[i]; a.Code == wire.OK {
+			values[i] = valueOf(&a, true)
 		}
 	}
 	return values, err
@@ -87,8 +87,9 @@ func (s *state) scanCovered(ctx context.Context, span wire.Span, o router.ScanOp
 		return s.past.Scan(ctx, span, o)
 	}
 	return func(yield func(wire.Row, error) bool) {
+		o.Expiry = true
 		err := s.snapshot.scan(ctx, span, o, func(row Row) bool {
-			return yield(wire.Row{Key: base.UserKey(row.Key), Value: row.Value, Version: row.Version}, nil)
+			return yield(wire.Row{Key: base.UserKey(row.Key), Value: row.Value, Version: row.Version, Expiry: expiryOf(row.Expires)}, nil)
 		})
 		if err != nil {
 			yield(wire.Row{}, err)

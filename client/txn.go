@@ -209,7 +209,7 @@ func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Val
 			return nil, err
 		}
 		key := base.UserKey(k)
-		if own, ok := tx.writes.find(key); ok && !own.blind() {
+		if own, ok := tx.writes.find(key); ok && !own.blind() && !own.keepsExpiry() {
 			values[i], _ = own.result(Value{}) // only a blind write can fail
 		} else {
 			asked, places = append(asked, key), append(places, i)
@@ -295,7 +295,9 @@ func (tx *Txn) PeekScan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 		if tx.peeksState() {
 			return tx.state.scan(tx.ctx, span, o)
 		}
-		return r.db.router.Scan(tx.ctx, span.Start, span.End, router.ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
+		return r.db.router.Scan(tx.ctx, span.Start, span.End, router.ScanOptions{
+			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: router.ReadMode{Expiry: true},
+		})
 	})
 }
 
@@ -323,7 +325,8 @@ func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.S
 				return
 			}
 			// The page's own keys become the bounds of what the transaction has read.
-			if rows++; !yield(Row{Key: bytes.Clone(row.Key[1:]), Value: row.Value, Version: row.Version}, nil) || rows == o.Limit {
+			own := Row{Key: bytes.Clone(row.Key[1:]), Value: row.Value, Version: row.Version, Expires: expiresAt(row.Expiry)}
+			if rows++; !yield(own, nil) || rows == o.Limit {
 				return
 			}
 		}

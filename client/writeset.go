@@ -7,6 +7,7 @@ import (
 	"math"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/google/btree"
 
@@ -46,8 +47,38 @@ func (k *keyWrite) size() int {
 	return n
 }
 
-// result returns the row that the steps leave, given the stored row. It ignores the stored row unless the write is blind.
-func (k *keyWrite) result(stored Value) (_ Value, err error) {
+// keepsExpiry reports whether the write is a put that leaves the expiry of the stored row.
+func (k *keyWrite) keepsExpiry() bool { return k.Code == wire.OpPutFor && k.Arg == 0 }
+
+// result returns the row that the steps leave, given the stored row. It ignores the stored row unless the write is blind, or keeps
+// the expiry.
+func (k *keyWrite) result(stored Value) (Value, error) {
+	row, err := k.value(stored)
+	if row.Exists() {
+		row.Expires = k.expires(stored)
+	}
+	return row, err
+}
+
+// expires returns the expiry that the steps would leave if they were committed now.
+func (k *keyWrite) expires(stored Value) time.Time {
+	expires, exists := stored.Expires, stored.Exists()
+	for _, s := range append(slices.Clip(k.earlier), k.Sub) {
+		switch {
+		case !s.Modifies():
+			expires = time.Time{}
+		case s.Code == wire.OpPutUntil:
+			expires = expiresAt(s.Arg)
+		case s.Arg != 0 && (!exists || s.Code == wire.OpPutFor || s.Code == wire.OpTouch):
+			expires = time.UnixMilli(time.Now().UnixMilli() + int64(s.Arg))
+		}
+		exists = true
+	}
+	return expires
+}
+
+// value is result without the expiry.
+func (k *keyWrite) value(stored Value) (_ Value, err error) {
 	if !k.blind() {
 		if k.Code == wire.OpDelete {
 			return Value{}, nil
@@ -110,8 +141,7 @@ func (w *writeSet) point(key []byte) (k keyWrite, ok bool) {
 // set adds a step on one key, and takes ownership of its memory. It fails with a valueError.
 func (w *writeSet) set(s wire.Sub) error {
 	next := keyWrite{Sub: s}
-	keepsTTL := s.Code == wire.OpPutFor && s.Arg == 0
-	if !keepsTTL && !next.blind() {
+	if !next.keepsExpiry() && !next.blind() {
 		w.replace(next)
 		return nil
 	}
@@ -127,7 +157,7 @@ func (w *writeSet) set(s wire.Sub) error {
 		w.extend(old, s)
 		return nil
 	default:
-		row, _ := old.result(Value{}) // only a blind write can fail
+		row, _ := old.value(Value{}) // only a blind write can fail
 		row, err := modified(&s, row)
 		if err != nil {
 			return err
@@ -248,11 +278,11 @@ func (w *writeSet) over(
 			for ; len(own) > 0 && (stored.Key == nil || direction*bytes.Compare(own[0].Key, stored.Key) <= 0); own = own[1:] {
 				var v Value
 				if hidden = bytes.Equal(own[0].Key, stored.Key); hidden {
-					v = Value{Bytes: stored.Value, Version: stored.Version}
+					v = Value{Bytes: stored.Value, Version: stored.Version, Expires: expiresAt(stored.Expiry)}
 				}
-				row, err := wire.Row{Key: bytes.Clone(own[0].Key), Version: Uncommitted}, error(nil)
+				row, err := wire.Row{Key: bytes.Clone(own[0].Key), Version: Uncommitted, Expiry: expiryOf(own[0].expires(v))}, error(nil)
 				if !o.KeysOnly {
-					v, err = own[0].result(v)
+					v, err = own[0].value(v)
 					row.Value = v.Bytes
 				}
 				if own[0].Code != wire.OpDelete && !yield(row, err) || err != nil {

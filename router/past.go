@@ -67,5 +67,6 @@ func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
 
 // Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.
 func (p *Past) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
-	return p.r.Scan(ctx, span.Start, span.End, ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, at: &p.State})
+	o = ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, at: &p.State}
+	return p.r.Scan(ctx, span.Start, span.End, o)
 }

@@ -64,7 +64,7 @@ func (rs ReadSet) Conditions(buf []byte) []byte {
 }
 
 // GetTracked reads keys at their leaders, as DoMany does, and adds the reads to rs, which keeps the keys. The error is
-// that of the first key that could not be read.
+// that of the first key that could not be read. The answers end with their expiries.
 func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]wire.Answer, error) {
 	return r.getTracked(ctx, keys, when{}, rs)
 }
@@ -72,7 +72,7 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *ReadSet) ([]wire.Answer, error) {
 	ops := make([]wire.Op, len(keys))
 	for i, k := range keys {
-		ops[i] = wire.Op{Code: wire.OpGet, Flags: wire.FlagStamps, Key: k}
+		ops[i] = wire.Op{Code: wire.OpGet, Flags: wire.FlagStamps | wire.FlagExpiry, Key: k}
 		w.set(&ops[i])
 	}
 	answers, errs := r.DoMany(ctx, ops)
@@ -85,7 +85,7 @@ func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *Read
 			return nil, historyLost(a)
 		}
 		stamps := a.CutStamps()
-		w.hideExpired(a, false)
+		w.hideExpired(a, true)
 		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: stamps, lag: a.Lag, node: a.Node, flags: a.Flags})
 	}
 	return answers, nil

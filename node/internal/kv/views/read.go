@@ -147,7 +147,7 @@ func (p *page) full() bool {
 // get reads one or more user keys, until the answer is full or the copy lacks one.
 func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 	hull := wire.UserSpan(slices.MinFunc(keys, bytes.Compare), wire.SpanOf(slices.MaxFunc(keys, bytes.Compare)).End)
-	out := page{maxBytes: pageBytes, due: c.plan.Due}
+	out := page{maxBytes: pageBytes, expiry: true, due: c.plan.Due}
 	var at *pb.ViewShard
 	var over *overlay
 	var restoring wire.Spans
