@@ -90,18 +90,18 @@ func (d *Directory) PutDescriptors(ctx context.Context, descs []*base.Descriptor
 func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse bool) ([]Shard, error) {
 	lo, hi := tagSpan(tagIndex)
 	if limit < 1 {
-		return nil, fmt.Errorf("look up key %x: the limit %d is not positive: %w", key, limit, ErrInvalid)
+		return nil, fmt.Errorf("look up key %.64x: the limit %d is not positive: %w", key, limit, ErrInvalid)
 	}
 	if !reverse {
 		rows, err := d.kv.Scan(ctx, indexAbove(key), hi, limit, false)
 		if err != nil {
-			return nil, fmt.Errorf("look up key %x: %w", key, err)
+			return nil, fmt.Errorf("look up key %.64x: %w", key, err)
 		}
 		return decodeRows(rows, decodeShard)
 	}
 	rows, err := d.kv.Scan(ctx, indexFrom(key), hi, 1, false)
 	if err != nil {
-		return nil, fmt.Errorf("look up key %x: %w", key, err)
+		return nil, fmt.Errorf("look up key %.64x: %w", key, err)
 	}
 	top := hi
 	if len(rows) > 0 {
@@ -110,7 +110,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 	if limit > len(rows) {
 		more, err := d.kv.Scan(ctx, lo, top, limit-len(rows), true)
 		if err != nil {
-			return nil, fmt.Errorf("look up key %x: %w", key, err)
+			return nil, fmt.Errorf("look up key %.64x: %w", key, err)
 		}
 		rows = append(rows, more...)
 	}

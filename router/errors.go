@@ -60,7 +60,7 @@ type Error struct {
 
 // Error names the operation, where it failed and why.
 func (e *Error) Error() string {
-	s := fmt.Sprintf("%s %q", e.Op, e.Key)
+	s := fmt.Sprintf("%s %.64q", e.Op, e.Key)
 	if e.Shard != 0 {
 		s += fmt.Sprintf(" on %s", e.Shard)
 	}

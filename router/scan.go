@@ -234,9 +234,9 @@ func (c *cursor) take(req *request) (page, error) {
 	switch {
 	case err != nil:
 	case p.n > 0 && (bytes.Compare(lastKey, lo) < 0 || bytes.Compare(lastKey, hi) >= 0):
-		err = fmt.Errorf("row %q outside [%q, %q)", lastKey, lo, hi)
+		err = fmt.Errorf("row %.64q outside [%.64q, %.64q)", lastKey, lo, hi)
 	case len(next) > 0 && (bytes.Compare(next, lo) < 0 || bytes.Compare(next, hi) >= 0):
-		err = fmt.Errorf("it ended at %q, outside [%q, %q)", next, lo, hi)
+		err = fmt.Errorf("it ended at %.64q, outside [%.64q, %.64q)", next, lo, hi)
 	case p.n == 0 && len(next) == 0 && req.answer.Flags&wire.FlagMore != 0:
 		err = fmt.Errorf("an empty page claims that more rows follow")
 	}

@@ -17,7 +17,7 @@ func cutsPreparedStamps(cmd *wire.Split, parts *apply.Parts) error {
 		for _, key := range wire.Placeholders(p.Steps) {
 			for i := range cmd.Rights {
 				if bound := cmd.Rights[i].Desc.Start; wire.CutsStamps(bound, key, p.Version) {
-					return fmt.Errorf("a transaction that is committing may get a stamped key on either side of %q", bound[1:])
+					return fmt.Errorf("a transaction that is committing may get a stamped key on either side of %.64q", bound[1:])
 				}
 			}
 		}
@@ -34,7 +34,7 @@ func (s *Store) cutsNextStamps(d *base.Descriptor, bound []byte, version uint64)
 	}
 	defer it.Close()
 	if it.Valid() && wire.WasStamped(it.Key(), it.Header().Version) && wire.CutsStamps(bound, it.Key(), version+1) {
-		return fmt.Errorf("%q lies among the next stamped keys of the prefix %q: split at a key that exists",
+		return fmt.Errorf("%.64q lies among the next stamped keys of the prefix %.64q: split at a key that exists",
 			bound[1:], it.Key()[1:len(it.Key())-wire.StampSize])
 	}
 	return nil

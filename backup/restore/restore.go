@@ -155,7 +155,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	j.plan = newPlan(m, req.Prefix, to, j.cfg.RulesAfter)
 	if j.plan == nil {
 		return nil, status.Errorf(codes.InvalidArgument,
-			"backup %s covers the keys from %q to %q, and the prefix %q is outside that range",
+			"backup %s covers the keys from %.64q to %.64q, and the prefix %.64q is outside that range",
 			m.ID, m.Start, m.End, req.Prefix)
 	}
 	if max(len(j.target.Start), len(j.target.End)) > 1+base.MaxKeySize {

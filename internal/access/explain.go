@@ -75,6 +75,12 @@ func suggest(verb Verb, on Keys) string {
 	if one, ok := on.one(); ok && len(one) > maxShown {
 		on = Prefix(one[:maxShown])
 	}
+	if len(on.From) > maxShown { // a wider range
+		on.From = on.From[:maxShown]
+	}
+	if len(on.To) > maxShown {
+		on.To = Prefix(on.To[:maxShown]).To
+	}
 	return Grant{On: on, May: verb}.String()
 }
 

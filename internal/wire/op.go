@@ -326,7 +326,7 @@ func checkRange(c OpCode, lo, hi []byte) error {
 		return keyError(c, len(hi))
 	}
 	if string(lo) >= string(hi) {
-		return fmt.Errorf("%s: start %q is not below end %q: %w", c, lo, hi, ErrInvalid)
+		return fmt.Errorf("%s: start %.64q is not below end %.64q: %w", c, lo, hi, ErrInvalid)
 	}
 	return nil
 }

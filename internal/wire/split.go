@@ -120,7 +120,7 @@ func (s *Split) Validate(left *base.Descriptor) error {
 		return fmt.Errorf("the split has %d right-hand shards, want 1 to %d", n, MaxSplitRights)
 	}
 	if bytes.Compare(s.LeftEnd, left.Start) <= 0 || bytes.Compare(s.LeftEnd, left.End) >= 0 {
-		return fmt.Errorf("split key %x is not inside the shard's range [%x, %x)", s.LeftEnd, left.Start, left.End)
+		return fmt.Errorf("split key %.64x is not inside the shard's range [%.64x, %.64x)", s.LeftEnd, left.Start, left.End)
 	}
 	share := uint64(0)
 	seen := map[base.ShardID]bool{left.Shard: true}
@@ -134,7 +134,7 @@ func (s *Split) Validate(left *base.Descriptor) error {
 		share += uint64(s.Rights[i].Share)
 		switch {
 		case !bytes.Equal(d.Start, start) || !bytes.Equal(d.End, end):
-			return fmt.Errorf("new shard %s: its range should be [%x, %x)", d, start, end)
+			return fmt.Errorf("new shard %s: its range should be [%.64x, %.64x)", d, start, end)
 		case bytes.Compare(start, end) >= 0:
 			return fmt.Errorf("%s: the split keys are not in ascending order", d)
 		case len(start) > MaxSplitBound:

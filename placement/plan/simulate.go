@@ -420,7 +420,7 @@ func (w *simulation) split(sh *Shard, op *Operator) string {
 	left.Epoch.Version++
 	for i, k := range keys {
 		if k <= sh.Start || k >= string(end) {
-			return fmt.Sprintf("key %q is not inside the shard", k)
+			return fmt.Sprintf("key %.64q is not inside the shard", k)
 		}
 		w.lastShard++
 		d := left.Clone()

@@ -339,7 +339,7 @@ func (r *run) outside(op *wire.Op, key []byte) {
 	if r.sink == nil {
 		return
 	}
-	text := fmt.Appendf(nil, "%s: key %q is outside the range of %s", op.Code, key, r.m.desc.Shard)
+	text := fmt.Appendf(nil, "%s: key %.64q is outside the range of %s", op.Code, key, r.m.desc.Shard)
 	r.answer(op, wire.Answer{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: text})
 }
 
@@ -494,7 +494,7 @@ func (r *run) refuseStamped(op *wire.Op, placeholder []byte) bool {
 		})
 	case wire.CutsStamps(d.Start, placeholder, version):
 		r.invalid(op, func() string {
-			return fmt.Sprintf("%s begins at %q, among the next stamped keys of the prefix: merge it with the shard before it, "+
+			return fmt.Sprintf("%s begins at %.64q, among the next stamped keys of the prefix: merge it with the shard before it, "+
 				"and keep other keys out of the prefix", d.Shard, d.Start[1:])
 		})
 	default:

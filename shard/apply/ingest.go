@@ -45,7 +45,7 @@ func (m *Machine) checkVacant(span wire.Span) (refused, err error) {
 		return nil, err
 	}
 	if it.Valid() {
-		refused = fmt.Errorf("the range is not empty: it contains the key %x", it.Key())
+		refused = fmt.Errorf("the range is not empty: it contains the key %.64x", it.Key())
 	}
 	return refused, it.Close()
 }

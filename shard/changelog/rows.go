@@ -229,7 +229,7 @@ func (p *Rows) visit() {
 		h := p.pinned.Header()
 		p.row = feed.Event{Kind: feed.Put, Value: p.pinned.Value(), Version: h.Version, Expiry: h.Expiry}
 		if h.Version > p.version {
-			p.err = fmt.Errorf("the pinned row of %x has version %d, which is above %d", p.key, h.Version, p.version)
+			p.err = fmt.Errorf("the pinned row of %.64x has version %d, which is above %d", p.key, h.Version, p.version)
 		}
 	}
 	p.valid = p.row.Kind == feed.Put && p.Err() == nil

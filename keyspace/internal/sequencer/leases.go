@@ -433,7 +433,7 @@ func (g *group) revoke(ctx context.Context, memory *budget.Reservation, id int64
 			return nil, err
 		}
 		if !e.Live() || e.Lease != id {
-			return nil, rows.Damage("key %q is attached to a lease that it does not have", key)
+			return nil, rows.Damage("key %.64q is attached to a lease that it does not have", key)
 		}
 		g.Delete(key, e.Meta)
 	}

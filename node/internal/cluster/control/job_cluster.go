@@ -189,7 +189,7 @@ func (c *JobCluster) Find(ctx context.Context, key []byte) (*base.Descriptor, er
 		return nil, CallError(cluster.DirectoryStatus(err))
 	}
 	if len(shards) == 0 || !shards[0].Desc.Contains(key) {
-		return nil, fmt.Errorf("the shard index has no shard for key %x", key)
+		return nil, fmt.Errorf("the shard index has no shard for key %.64x", key)
 	}
 	return shards[0].Desc, nil
 }

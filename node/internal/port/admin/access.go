@@ -64,7 +64,7 @@ func (s *Access) ExplainAccess(ctx context.Context, req *pb.ExplainAccessRequest
 	case req.To == nil:
 		on = access.OneKey(req.Key)
 	case on.Empty():
-		return nil, status.Errorf(codes.InvalidArgument, "range start %q is not below its end %q", req.Key, req.To)
+		return nil, status.Errorf(codes.InvalidArgument, "range start %.64q is not below its end %.64q", req.Key, req.To)
 	}
 	if err := s.Authorizer.CheckOpen(); err != nil {
 		return &pb.ExplainAccessResponse{Why: err.Error()}, nil

@@ -126,7 +126,7 @@ func (x *exchange) modify() error {
 	}
 	resp, err := x.writeIf(cond, key, id, modifyStep(step))
 	if op == "touch" && !cond.given() && status.Code(err) == codes.FailedPrecondition {
-		return notDone(codes.NotFound, "no key %q", key)
+		return notDone(codes.NotFound, "no key %.64q", key)
 	}
 	if err != nil {
 		return keyError(err, cond)
