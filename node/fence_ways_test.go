@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
@@ -117,7 +118,7 @@ func errorOnly[T any](_ T, err error) ([]string, error) { return nil, err }
 
 // ways is the table of all ways to keys.
 func ways() []way {
-	return slices.Concat(unaryWays(), clientWays(), httpWays(), stepWays(), feedWays())
+	return slices.Concat(unaryWays(), callWays(), clientWays(), httpWays(), stepWays(), feedWays())
 }
 
 // feedWays read the rows of the base, which must be those of fencedCluster.reset.
@@ -138,6 +139,26 @@ func feedWays() []way {
 		{name: "GET /v1/changes", onRange: true, fromArchive: true, run: func(ctx context.Context, c *fenceClient, lo, hi []byte) ([]string, error) {
 			keys, _, err := c.request(ctx, "GET", "/v1/changes?"+url.Values{"start": {string(lo)}, "end": {string(hi)}}.Encode(), "")
 			return keys, err
+		}},
+	}
+}
+
+// callWays use the stream of CallService, whose calls have the handlers of unaryWays.
+func callWays() []way {
+	do := func(ctx context.Context, c *fenceClient, req, reply proto.Message) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		return openCalls(ctx, c.t, c.conn).do(req, reply)
+	}
+	return []way{
+		{name: pb.CallService_Calls_FullMethodName, writes: true, stores: true,
+			run: func(ctx context.Context, c *fenceClient, key, _ []byte) ([]string, error) {
+				return nil, do(ctx, c, &pb.PutRequest{Key: key, Value: []byte("2")}, nil)
+			}},
+		{name: "scan on a stream of calls", onRange: true, run: func(ctx context.Context, c *fenceClient, lo, hi []byte) ([]string, error) {
+			page := new(pb.ScanResponse)
+			err := do(ctx, c, &pb.ScanRequest{Start: lo, End: hi}, page)
+			return keysOfRows(page.Rows), err
 		}},
 	}
 }

@@ -117,6 +117,30 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 		})
 	}
 
+	run("a state that began at the version of another outlives it", func(c unaryCaller) {
+		ctx := c.Context()
+		c.writeState("1")
+		first := testutil.Result(c.writer.Begin(ctx, &pb.BeginRequest{}))(c.T)
+		c.writeState("2")
+		time.Sleep(10 * time.Second)
+		second := testutil.Result(c.reader.Begin(ctx, &pb.BeginRequest{Version: first.Version}))(c.T)
+		time.Sleep(time.Second)
+		c.begin(&pb.BeginRequest{StateToken: first.StateToken, Release: true})
+		for range 3 {
+			c.writeState("3")
+			time.Sleep(wire.ReaderKeeps / 2)
+			rows := c.page(&pb.ScanRequest{Read: &pb.ReadOptions{StateToken: second.StateToken}}).Rows
+			if got := valuesIn(rows); got != "11111" || second.Version != first.Version {
+				c.Fatalf("the state has the values %s at version %d, want those of %d", got, second.Version, first.Version)
+			}
+		}
+		future := c.begin(&pb.BeginRequest{Version: wire.StampAt(time.Now().Add(time.Hour))})
+		_, err := c.reader.Get(testContext(c.T), &pb.GetRequest{Key: []byte(stateKeys[0]), Read: &pb.ReadOptions{StateToken: future}})
+		c.wantCode("a version in the future", err, codes.InvalidArgument)
+		_, err = c.reader.Begin(ctx, &pb.BeginRequest{StateToken: second.StateToken, Version: 1})
+		c.wantCode("a token and a version", err, codes.InvalidArgument)
+	})
+
 	run("any node continues a scan", func(c unaryCaller) {
 		for _, req := range []*pb.ScanRequest{
 			{}, {Reverse: true}, {Start: []byte("k001/"), End: []byte("k0010")}, {Read: &pb.ReadOptions{AtFollower: true}},

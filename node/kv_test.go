@@ -472,3 +472,31 @@ func TestADeletionWithAnEmptyBoundNeedsConsent(t *testing.T) {
 		}
 	})
 }
+
+// gRPC libraries accept 8 KiB of trailers, which have the text of an error twice.
+func TestErrorsQuoteABoundedPartOfAKey(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		l := newLimited(t)
+		_, err := l.admin().ApplyAccess(testContext(t), &pb.ApplyAccessRequest{Yaml: `version: 1
+principals: [{name: ops, grants: [{admin: true}]}, {name: shop, grants: [{on: {prefix: shop/}, may: read}]}]`})
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, kv, denied := testContext(t), l.kv(), pb.NewKVServiceClient(l.dialAs(l.shop))
+		low, high := []byte(strings.Repeat("\x01", base.MaxKeySize)), []byte(strings.Repeat("\x02", base.MaxKeySize))
+		check := func(what string, want codes.Code) func(any, error) {
+			return func(_ any, err error) {
+				if s := status.Convert(err); s.Code() != want || len(s.Message()) > 2<<10 {
+					t.Errorf("%s: %s with %d bytes of text, want %s: %.200s", what, s.Code(), len(s.Message()), want, s.Message())
+				}
+			}
+		}
+		check("an absent key", codes.NotFound)(kv.Get(ctx, &pb.GetRequest{Key: low}))
+		check("a reversed range", codes.InvalidArgument)(kv.Scan(ctx, &pb.ScanRequest{Start: high, End: low}))
+		check("a denied key", codes.PermissionDenied)(denied.Get(ctx, &pb.GetRequest{Key: low}))
+		check("a denied range", codes.PermissionDenied)(denied.Scan(ctx, &pb.ScanRequest{Start: low, End: high}))
+		check("a denied prefix", codes.PermissionDenied)(denied.Scan(ctx, &pb.ScanRequest{Start: low, End: base.PrefixEnd(low)}))
+		check("a value that is too large", codes.InvalidArgument)(kv.Put(ctx, &pb.PutRequest{Key: low, Value: make([]byte, 2<<20)}))
+		check("a question about access", codes.InvalidArgument)(l.admin().ExplainAccess(ctx, &pb.ExplainAccessRequest{Key: high, To: low}))
+	})
+}

@@ -147,6 +147,7 @@ func (m *member) run(ctx context.Context) error {
 	part("watches", m.watches.Run)
 	part("checksums", m.shards.Checksums.Run)
 	n.rollback.Attach(core, m.peers, m.store, m.transport)
+	m.announceLiveNodes(nil) // until the first report
 	n.member.Store(m)
 	m.quarantineKnown()
 	close(n.serving)

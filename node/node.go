@@ -76,7 +76,8 @@ type Node struct {
 	enroller *membership.Enroller
 	rollback *membership.RollbackDetector
 
-	requests *serve.Server  // serves reads and writes, from clients and from other nodes
+	requests *serve.Server // serves reads and writes, from clients and from other nodes
+	calls    *serve.CallService
 	traffic  *traffic.Meter // counts those of clients
 	console  *console.Console
 

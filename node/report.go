@@ -31,8 +31,20 @@ func newReporter(m *member) *report.Reporter {
 			m.applySplitLimits(resp.SplitBytes, resp.SplitRequests)
 			m.applyDrainMode(resp.Draining)
 		},
+		OnMembers:   m.announceLiveNodes,
 		AfterReport: func() { m.n.setHealth(m.n.checks.Ready() == nil) },
 	})
+}
+
+// announceLiveNodes tells the clients of CallService which nodes they can use. This one is among them, whatever the list says.
+func (m *member) announceLiveNodes(members map[uint64]*pb.Member) {
+	live := []*pb.LiveNode{{Id: uint64(m.self), Address: m.n.addr}}
+	for id, other := range members {
+		if id != uint64(m.self) && other.Address != "" && !other.Removed && !other.Down {
+			live = append(live, &pb.LiveNode{Id: id, Address: other.Address})
+		}
+	}
+	m.n.calls.SetLiveNodes(live)
 }
 
 // describeNode returns the part of a report that describes the node itself.

@@ -45,6 +45,11 @@ func (n *Node) newServer() {
 	n.server.RegisterService(n.routeService(), nil)
 	n.server.RegisterService(n.tunnelService(), nil)
 	n.requests.Register(n.server)
+	n.calls = n.requests.NewCallService(serve.CallsConfig{
+		KV: n.server.bounded(&pb.KVService_ServiceDesc), Unary: unary, Callers: n.auth,
+		MaxCalls: int(n.memory.calls / 2), // the stream itself and the client's watches count against the same quota
+	})
+	pb.RegisterCallServiceServer(n.server, n.calls)
 	registerServices(n)
 	registerReflection(n.server.Server)
 }
@@ -88,13 +93,20 @@ type grpcServer struct {
 // maxDecodedBytes bounds the memory of one decoded request beside its keys and values. The largest valid batch needs 48 MiB.
 const maxDecodedBytes = 64 << 20
 
+// maxDecodedCalls is maxDecodedBytes for a message of CallService, which no budget counts. It is enough for 10,000 calls.
+const maxDecodedCalls = 2 << 20
+
 func newGRPCServer(sizes poolSizes, options []grpc.ServerOption) *grpcServer {
 	return &grpcServer{grpc.NewServer(options...), budget.New(sizes.decoded, 0), budget.New(sizes.decodedOfNodes, 0)}
 }
 
 // RegisterService implements grpc.ServiceRegistrar.
 func (s *grpcServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	s.Server.RegisterService(decoding.Bound(desc, decoding.Registered, s.limitOf), impl)
+	s.Server.RegisterService(s.bounded(desc), impl)
+}
+
+func (s *grpcServer) bounded(desc *grpc.ServiceDesc) *grpc.ServiceDesc {
+	return decoding.Bound(desc, decoding.Registered, s.limitOf)
 }
 
 func (s *grpcServer) limitOf(method string) decoding.Limit {
@@ -108,7 +120,10 @@ func (s *grpcServer) limitOf(method string) decoding.Limit {
 		}
 		return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, why.Error())
 	}}
-	if rpcpolicy.Of(method).Allow == rpcpolicy.Nodes {
+	switch {
+	case method == pb.CallService_Calls_FullMethodName:
+		limit.MaxBytes = maxDecodedCalls
+	case rpcpolicy.Of(method).Allow == rpcpolicy.Nodes:
 		limit.Budget = s.nodes
 	}
 	return limit

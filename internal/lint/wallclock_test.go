@@ -33,7 +33,6 @@ var wallClockReaders = map[string]string{
 	"node/internal/port/admin/load.go":                  forPeople,
 	"node/internal/port/authz/apply.go":                 forPeople,
 	"node/internal/port/authz/authorizer.go":            forDeadline,
-	"node/internal/port/authz/data.go":                  forDeadline,
 	"node/internal/port/authz/keyspace.go":              forDeadline,
 	"node/internal/port/authz/stream.go":                forDeadline,
 	"node/internal/cluster/control/driver.go":           viaAges,

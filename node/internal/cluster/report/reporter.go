@@ -70,6 +70,8 @@ type Config struct {
 	OnAccepted func(*pb.ReportResponse)
 	// LearnLabels is called with the labels of each node.
 	LearnLabels func(base.StoreID, map[string]string)
+	// OnMembers is called with the meta leader's list of nodes when it has changed, and now and then. It must not change the list.
+	OnMembers func(map[uint64]*pb.Member)
 	// AfterReport is called after every attempt to report.
 	AfterReport func()
 
@@ -134,6 +136,7 @@ func (rp *Reporter) learnMembers(changes *pb.MemberChanges) {
 	}
 	rp.cfg.Peers.LearnAddresses(addrs)
 	rp.cfg.Fences.Learn(removed...)
+	rp.cfg.OnMembers(rp.members.All())
 }
 
 // Run sends reports until ctx ends.

@@ -198,7 +198,7 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 		return resp, err
 	}
 	size := proto.Size(m)
-	if size <= answerSmall {
+	if size <= answerSmall && !isBacklogged(ctx) {
 		h.release()
 		return resp, nil
 	}

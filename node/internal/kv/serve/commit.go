@@ -46,6 +46,7 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 // trackPages builds the response to a tracked scan from the pages that it reads.
 func trackPages(ctx context.Context, r *router.Router, lo, hi []byte, o router.ScanOptions) (*pb.ScanResponse, error) {
 	var reads router.ReadSet
+	withExpiry := o.Expiry
 	o.Expiry = true
 	resp, err := collectRows(ctx, r.ScanTracked(ctx, lo, hi, o, &reads), o, o.Limit, page{bytes: scanTokenBytes})
 	if err != nil {
@@ -60,8 +61,10 @@ func trackPages(ctx context.Context, r *router.Router, lo, hi []byte, o router.S
 			resp.Next = last.End[1:]
 		}
 	}
-	for _, row := range resp.Rows {
-		row.ExpiresUnixMs = 0
+	if !withExpiry {
+		for _, row := range resp.Rows {
+			row.ExpiresUnixMs = 0
+		}
 	}
 	if resp.ReadToken = encodeToken(readToken, reads); len(pages) > wire.MaxCheckedRanges || len(resp.ReadToken) > scanTokenBytes {
 		return nil, invalid("the scan has crossed too many shards or deleted rows for a transaction (%d pages): narrow its range", len(pages))

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -52,7 +53,7 @@ func userRange(start, end []byte) (lo, hi []byte, err error) {
 		hi = base.UserKey(end)
 	}
 	if bytes.Compare(lo, hi) >= 0 {
-		return nil, nil, invalid("range start %q is not less than its end %q", start, end)
+		return nil, nil, invalid("range start %.64q is not less than its end %.64q", start, end)
 	}
 	return lo, hi, nil
 }
@@ -90,9 +91,8 @@ func readMode(o *pb.ReadOptions) (router.ReadMode, error) {
 	mode := router.ReadMode{Follower: o.GetAtFollower(), MaxAge: time.Duration(o.GetMaxStalenessMs()) * time.Millisecond}
 	mode.Expiry, mode.Latest = o.GetWithExpiry(), o.GetLatest()
 	switch {
-	case o.GetTrack() && mode != (router.ReadMode{}):
-		return mode, invalid("a transaction reads from leaders: track cannot be combined with at_follower, max_staleness_ms, " +
-			"latest or with_expiry")
+	case o.GetTrack() && mode != (router.ReadMode{Expiry: mode.Expiry}):
+		return mode, invalid("a transaction reads from leaders: track cannot be combined with at_follower, max_staleness_ms or latest")
 	case len(o.GetStateToken()) > 0 && !mode.OneState():
 		return mode, invalid("a state token fixes the rows to read, so it cannot be combined with latest or a maximum staleness")
 	}
@@ -116,15 +116,15 @@ func (k *kvService) Get(ctx context.Context, req *pb.GetRequest) (*pb.GetRespons
 	if err != nil {
 		return nil, err
 	}
-	if req.Read.GetTrack() {
-		read := router.Read{Key: key, Version: a.Arg, Stamps: stamps}
-		return &pb.GetResponse{Value: a.Payload, Version: a.Arg, ReadToken: encodeToken(readToken, router.ReadSet{read})}, nil
-	}
-	if a.Code == wire.NotFound {
-		return nil, notDone(codes.NotFound, "no key %q", req.Key)
+	if a.Code == wire.NotFound && !req.Read.GetTrack() {
+		return nil, notDone(codes.NotFound, "no key %.64q", req.Key)
 	}
 	expires := cutExpiry(&a, mode.Expiry)
-	return &pb.GetResponse{Value: a.Payload, Version: a.Arg, ExpiresUnixMs: expires}, nil
+	resp := &pb.GetResponse{Value: a.Payload, Version: a.Arg, ExpiresUnixMs: expires}
+	if req.Read.GetTrack() {
+		resp.ReadToken = encodeToken(readToken, router.ReadSet{{Key: key, Version: a.Arg, Stamps: stamps}})
+	}
+	return resp, nil
 }
 
 // get reads a routing key. The stamps are valid if the options have track.
@@ -335,6 +335,7 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 	o := router.ScanOptions{Reverse: req.Reverse, KeysOnly: req.KeysOnly, Limit: limit, Cutoff: cutoffOf(ctx), State: &state.State}
 	var resp *pb.ScanResponse
 	if req.Read.GetTrack() {
+		o.Expiry = mode.Expiry
 		resp, err = scanTracked(ctx, m.Router, lo, hi, o)
 	} else {
 		o.Limit, o.ReadMode = limit+1, mode
@@ -420,18 +421,29 @@ func statusOf(err error) error {
 	switch {
 	case errors.Is(err, router.ErrAmbiguous):
 		return rpc.WithOutcome(codes.Unknown, rpc.OutcomeUnknown,
-			"the write may have happened, or may happen yet: read before writing again: "+err.Error())
+			"the write may have happened, or may happen yet: read before writing again: "+brief(err))
 	case errors.Is(err, router.ErrHistoryLost):
 		return notDone(codes.OutOfRange, "the state token is too old: begin again, or continue a scan with newer rows by leaving the "+
-			"token out (%v)", err)
+			"token out (%s)", brief(err))
 	case errors.Is(err, router.ErrDenied):
-		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, err.Error())
+		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, brief(err))
 	case errors.Is(err, router.ErrInvalid), errors.Is(err, router.ErrCrossShard):
-		return rpc.WithOutcome(codes.InvalidArgument, rpc.NotDone, err.Error())
+		return rpc.WithOutcome(codes.InvalidArgument, rpc.NotDone, brief(err))
 	case errors.Is(err, router.ErrOverloaded), errors.Is(err, router.ErrDiskFull):
-		return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, err.Error())
+		return rpc.WithOutcome(codes.ResourceExhausted, rpc.NotDone, brief(err))
 	}
-	return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, err.Error())
+	return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, brief(err))
+}
+
+// brief returns the text of an error without its middle if it is long. An error of the engine may have whole keys, and gRPC libraries
+// accept only 8 KiB of trailers, which have the text twice.
+func brief(err error) string {
+	const end = 768
+	text := err.Error()
+	if len(text) <= 2*end {
+		return text
+	}
+	return strings.ToValidUTF8(text[:end]+"..."+text[len(text)-end:], "")
 }
 
 // partlyDone is the status of a DeleteRange that ended behind its first shards.

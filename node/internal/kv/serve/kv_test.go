@@ -2,6 +2,8 @@ package serve
 
 import (
 	"errors"
+	"fmt"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -30,6 +32,16 @@ func TestStatusesSayIfAWriteMayHaveHappened(t *testing.T) {
 		}
 		if got := partlyDone(2, err); status.Code(got) != codes.Unknown || rpc.OutcomeIn(got) != rpc.PartlyDone {
 			t.Errorf("%v behind two shards is %v (%s)", err, got, rpc.OutcomeIn(got))
+		}
+	}
+}
+
+func TestALongErrorKeepsItsBeginningAndItsCause(t *testing.T) {
+	long := fmt.Errorf("get %x: %w", make([]byte, 4096), router.ErrUnavailable)
+	for _, err := range []error{statusOf(long), unsettled(long)} {
+		if text := status.Convert(err).Message(); len(text) > 2<<10 || !strings.HasPrefix(text, "get 00") ||
+			!strings.Contains(text, router.ErrUnavailable.Error()) {
+			t.Errorf("%d bytes: %s", len(text), text)
 		}
 	}
 }

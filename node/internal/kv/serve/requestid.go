@@ -94,9 +94,9 @@ func suffixesOf(ctx context.Context, id string, steps []*pb.BatchStep) wire.Suff
 // unsettled is the status of a write with a request id that got no result. An earlier attempt may have happened, whatever the
 // router knows about this one.
 func unsettled(err error) error {
-	text := earlierAttempt(err.Error())
+	text := earlierAttempt(brief(err))
 	if errors.Is(err, router.ErrAmbiguous) {
-		text = "the write may have happened, or may happen yet: repeat the request with the same id: " + err.Error()
+		text = "the write may have happened, or may happen yet: repeat the request with the same id: " + brief(err)
 	}
 	return rpc.WithOutcome(status.Code(statusOf(err)), rpc.OutcomeUnknown, text)
 }

@@ -7,6 +7,7 @@
 //	gets.go       the fast path of a stream's Gets, and running them concurrently when they wait for the disk
 //	scans.go      passes scans through the node's queue of range reads
 //	kv.go         KVService: each call goes through the node's router to the leader
+//	callservice.go, callstream.go  CallService: the calls of KVService on one shared stream
 //	commit.go     transactions in KVService
 //	requestid.go  request ids, which make the writes of KVService idempotent
 //	token.go      the read tokens and claims that callers keep between the calls of a transaction

@@ -240,18 +240,27 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	if req.CallerRenews {
 		s.keeper = keptByCaller
 	}
-	if s.State, err = m.Router.FindState(ctx, wire.Span{Start: lo, End: hi}, router.Shareable); err != nil {
+	if span := (wire.Span{Start: lo, End: hi}); req.Version != 0 {
+		s.State, err = m.Router.StateAt(ctx, span, req.Version)
+	} else {
+		s.State, err = m.Router.FindState(ctx, span, router.Shareable)
+	}
+	if err != nil {
 		return nil, statusOf(err)
 	}
 	s.name(ctx, m)
-	k.keepIfDue(ctx, m, &s)
+	if req.Version != 0 {
+		s.keep(ctx, m, wire.Renewal{Borrowed: true})
+	} else {
+		k.keepIfDue(ctx, m, &s)
+	}
 	return &pb.BeginResponse{StateToken: s.encode(m.Cluster), Version: s.Version}, nil
 }
 
 // renew serves a Begin with a token.
 func renew(ctx context.Context, m *Member, req *pb.BeginRequest) (*pb.BeginResponse, error) {
-	if len(req.Start)+len(req.End) > 0 {
-		return nil, invalid("a state token has its own range: leave out start and end")
+	if len(req.Start)+len(req.End) > 0 || req.Version != 0 {
+		return nil, invalid("a state token has its own range and version: leave out start, end and version")
 	}
 	s, err := decodeState(m.Cluster, req.StateToken)
 	if err != nil {

@@ -151,6 +151,48 @@ func (a *Authorizer) admitSince(ctx context.Context, method string, began time.T
 	return p, p.check(method[strings.LastIndexByte(method, '/')+1:], rule)
 }
 
+// MayCall implements serve.Callers.
+func (a *Authorizer) MayCall(ctx context.Context) bool {
+	_, err := a.admit(ctx, pb.CallService_Calls_FullMethodName)
+	return err == nil
+}
+
+// verifiedToken is who a token names under one version of the access document.
+type verifiedToken struct {
+	token string
+	doc   *Document
+	who   caller.Identity
+}
+
+type verifiedTokenKey struct{}
+
+// RememberToken returns a context for calls of one connection in which the last valid token is remembered. A check of its signature
+// costs more than a read.
+func (a *Authorizer) RememberToken(ctx context.Context) context.Context {
+	return context.WithValue(ctx, verifiedTokenKey{}, new(atomic.Pointer[verifiedToken]))
+}
+
+// identifyCaller is identify for a call. It reuses what RememberToken has kept, unless the token has expired or the document has changed.
+func (a *Authorizer) identifyCaller(ctx context.Context, p *authorization, doc *Document) error {
+	token := caller.Token(ctx)
+	if token == "" {
+		return nil
+	}
+	last, remembers := ctx.Value(verifiedTokenKey{}).(*atomic.Pointer[verifiedToken])
+	if !remembers {
+		return a.identify(p, token, doc)
+	}
+	if v := last.Load(); v != nil && v.token == token && v.doc == doc && a.cfg.Clock.Wall().Before(v.who.TokenExpiry) {
+		p.who = v.who
+		return nil
+	}
+	err := a.identify(p, token, doc)
+	if !p.who.TokenExpiry.IsZero() {
+		last.Store(&verifiedToken{token: token, doc: doc, who: p.who})
+	}
+	return err
+}
+
 // identify takes the caller's name from a token. It ignores a token that comes with a certificate or without encryption.
 func (a *Authorizer) identify(p *authorization, token string, doc *Document) error {
 	switch {
@@ -316,10 +358,12 @@ func (a *Authorizer) Stream(srv any, ss grpc.ServerStream, info *grpc.StreamServ
 			a.audit.refused(p.who, info.FullMethod, err)
 			return err
 		}
+	}
+	if info.FullMethod != rpcpolicy.ClientStream && info.FullMethod != pb.CallService_Calls_FullMethodName {
 		return next(srv, ss)
 	}
-	// The operations on a client's stream are authorized one by one (see StreamGuard). A stream over its quota is rejected
-	// before the greeting, so the client knows that none of its operations was executed.
+	// The operations and calls on these streams are authorized one by one (see StreamGuard and Unary). A stream over its quota is
+	// rejected before the greeting, so the client knows that none of them was executed.
 	if who, counted := a.accountOf(ss.Context()); counted {
 		account, refusal := a.Quotas.table.Open(who, quota.Streams)
 		if refusal != nil {

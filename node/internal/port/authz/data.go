@@ -22,6 +22,7 @@ type DataGate struct {
 
 // Admit implements httpapi.Gate.
 func (g DataGate) Admit(ctx context.Context, r *http.Request, method string) (_ context.Context, principal string, _ error) {
+	ctx = g.Authorizer.RememberToken(ctx)
 	p, err := g.Authorizer.admit(ctx, method)
 	switch {
 	case g.Off:
@@ -43,26 +44,7 @@ func (g DataGate) Admit(ctx context.Context, r *http.Request, method string) (_ 
 		g.Authorizer.audit.refused(p.who, method, err)
 		return nil, "", err
 	}
-	if !p.who.TokenExpiry.IsZero() {
-		ctx = context.WithValue(ctx, verifiedTokenKey{}, p)
-	}
 	return ctx, p.who.Principal, nil
-}
-
-// verifiedTokenKey carries the *authorization of a caller whose token Admit has verified. A second check of the signature would cost
-// more than a read.
-type verifiedTokenKey struct{}
-
-// identifyCaller is identify for a call. It reuses what Admit has found, unless the token has expired or the document has changed.
-func (a *Authorizer) identifyCaller(ctx context.Context, p *authorization, doc *Document) error {
-	token := caller.Token(ctx)
-	if token != "" && doc != nil {
-		if v, ok := ctx.Value(verifiedTokenKey{}).(*authorization); ok && v.set == doc.Set && a.cfg.Clock.Wall().Before(v.who.TokenExpiry) {
-			p.who = v.who
-			return nil
-		}
-	}
-	return a.identify(p, token, doc)
 }
 
 // Denied implements httpapi.Gate.
