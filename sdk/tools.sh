@@ -2,25 +2,31 @@
 # The other scripts here source this file. It needs Node.js, and either micromamba or Python with pip.
 
 sdk=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-python_tools=$(dirname "$sdk")/build/sdk/tools
+environments=$(dirname "$sdk")/build/sdk
 
-if ! cmp -s "$sdk/python/tools.txt" "$python_tools/installed"; then
-  rm -rf "$python_tools"
+# python_environment NAME VERSION installs python/NAME.txt into build/sdk/NAME. Without micromamba, it takes the Python of
+# that version from PATH, or else the default one.
+python_environment() {
+  local list=$sdk/python/$1.txt prefix=$environments/$1
+  cmp -s "$list" "$prefix/installed" && return
+  rm -rf "$prefix"
   if command -v micromamba >/dev/null; then
-    micromamba create --yes --quiet --prefix "$python_tools" --channel conda-forge python=3.11 pip --file "$sdk/python/tools.txt"
+    micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$2" pip --file "$list"
   else
-    python3 -m venv "$python_tools"
-    "$python_tools/bin/pip" install --quiet --requirement "$sdk/python/tools.txt"
+    "python$2" -m venv "$prefix" 2>/dev/null || python3 -m venv "$prefix"
+    "$prefix/bin/pip" install --quiet --requirement "$list"
   fi
-  cp "$sdk/python/tools.txt" "$python_tools/installed"
-fi
+  cp "$list" "$prefix/installed"
+}
+
+python_environment tools 3.11
 
 if ! cmp -s "$sdk/node/package-lock.json" "$sdk/node/node_modules/.installed"; then
   npm ci --prefix "$sdk/node" --ignore-scripts --no-audit --no-fund --loglevel error
   cp "$sdk/node/package-lock.json" "$sdk/node/node_modules/.installed"
 fi
 
-PATH=$python_tools/bin:$sdk/node/node_modules/.bin:$PATH
+PATH=$environments/tools/bin:$sdk/node/node_modules/.bin:$PATH
 
 # install_packages DIRECTORY [NPM-PACKAGE...] builds both archives, and installs them there as a user would.
 install_packages() {

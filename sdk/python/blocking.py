@@ -1,8 +1,13 @@
-"""Derives the blocking form of the client from the one for asyncio. With --check, it only reports files that are out of date."""
+"""Derives the blocking form of the client from the one for asyncio, and a module of descriptors from api.binpb.
 
+With --check, it only reports files that are out of date.
+"""
+
+import base64
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 PACKAGE = Path(__file__).parent / "src" / "shardd"
@@ -13,10 +18,11 @@ REPLACEMENTS = [
     (r"\b__a(enter|exit)__", r"__\1__"),
     (r"\baclosing\b", "closing"),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
+    (r"\bCoroutine\[None, None, (\w+)\]", r"\1"),
     (r"\bAsyncGenerator\[(.*), None\]", r"Generator[\1, None, None]"),
     (r"\bAsyncGenerator\b", "Generator"),
 ]
-RUFF = (["check", "--quiet", "--fix-only", "--unsafe-fixes", "--select", "F401,I,UP028,UP034"], ["format"])
+RUFF = (["check", "--quiet", "--fix-only", "--unsafe-fixes", "--select", "F401,I,UP028,UP034,SIM117"], ["format"])
 
 
 def derive(source: Path, target: Path) -> str:
@@ -28,12 +34,20 @@ def derive(source: Path, target: Path) -> str:
     return text
 
 
+def descriptors() -> str:
+    """Bundlers such as PyInstaller find modules, but no data files."""
+    lines = textwrap.wrap(base64.b64encode((PACKAGE / "api.binpb").read_bytes()).decode(), 120)
+    head = "# Code generated from api.binpb by blocking.py. DO NOT EDIT.\nfrom base64 import b64decode\n"
+    return head + '\nDESCRIPTORS = b64decode("""\n' + "\n".join(lines) + '\n""")\n'
+
+
 def main() -> None:
+    texts = {PACKAGE / "_descriptors.py": descriptors()}
     for source in sorted((PACKAGE / "_asyncio").glob("*.py")):
-        if source.name in WRITTEN_BY_HAND:
-            continue
-        target = PACKAGE / "_blocking" / source.name
-        text = derive(source, target)
+        if source.name not in WRITTEN_BY_HAND:
+            target = PACKAGE / "_blocking" / source.name
+            texts[target] = derive(source, target)
+    for target, text in texts.items():
         if sys.argv[1:] != ["--check"]:
             target.write_text(text)
         elif not target.exists() or target.read_text() != text:

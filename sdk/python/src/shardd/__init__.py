@@ -4,7 +4,8 @@
         db.put("greeting", "hello")
         print(db.get("greeting"))
 
-This form blocks, and threads may share a client. The module shardd.aio has the same API for asyncio.
+This form blocks. Threads, greenlets and forked processes may share a client.
+The module shardd.aio has the same API for asyncio.
 """
 
 from . import aio
@@ -27,18 +28,21 @@ from ._errors import (
     ShardError,
     UnavailableError,
 )
-from ._types import UNCOMMITTED, Committed, Event, Row, Stamped
+from ._types import UNCOMMITTED, Call, Committed, Data, Duration, Event, Row, Stamped
 
 __all__ = [
     "DB",
     "UNCOMMITTED",
     "ArchiveDamagedError",
     "Batch",
+    "Call",
     "ClosedError",
     "Committed",
     "ConditionFailedError",
     "ConflictError",
+    "Data",
     "DeniedError",
+    "Duration",
     "Event",
     "HistoryLostError",
     "InvalidError",

@@ -4,13 +4,14 @@ They are built from descriptors in a private pool. Unlike code from protoc, that
 runtime, and cannot clash with a program's own generated code.
 """
 
-from importlib import resources
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
+from ._descriptors import DESCRIPTORS
+
 _pool = descriptor_pool.DescriptorPool()
-for _file in descriptor_pb2.FileDescriptorSet.FromString(resources.files("shardd").joinpath("api.binpb").read_bytes()).file:
+for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS).file:
     _pool.AddSerializedFile(_file.SerializeToString())
 
 Message = Any
@@ -23,8 +24,10 @@ def _message(name: str) -> Any:
 class Method:
     """One RPC."""
 
-    def __init__(self, service: str, name: str) -> None:
+    def __init__(self, service: str, name: str, number: int = 0) -> None:
         self.path = f"/shardd.v1.{service}/{name}"
+        self.number = number
+        """Names the method on the shared stream."""
         self.request = _message(f"shardd.v1.{name}Request")
         self.response = _message(f"shardd.v1.{name}Response")
 
@@ -33,16 +36,16 @@ class Method:
         return next(name for name, value in globals().items() if value is self)
 
 
-GET = Method("KVService", "Get")
-MULTI_GET = Method("KVService", "MultiGet")
-SCAN = Method("KVService", "Scan")
-PUT = Method("KVService", "Put")
-DELETE = Method("KVService", "Delete")
-BATCH = Method("KVService", "Batch")
-BEGIN = Method("KVService", "Begin")
-COMMIT = Method("KVService", "Commit")
-CLAIM = Method("KVService", "Claim")
-UNARY = (GET, MULTI_GET, SCAN, PUT, DELETE, BATCH, BEGIN, COMMIT, CLAIM)
+GET = Method("KVService", "Get", 1)
+MULTI_GET = Method("KVService", "MultiGet", 2)
+SCAN = Method("KVService", "Scan", 7)
+PUT = Method("KVService", "Put", 3)
+DELETE = Method("KVService", "Delete", 4)
+BATCH = Method("KVService", "Batch", 6)
+BEGIN = Method("KVService", "Begin", 8)
+COMMIT = Method("KVService", "Commit", 9)
+CLAIM = Method("KVService", "Claim", 10)
+CALLS = Method("CallService", "Calls")
 WATCH = Method("WatchService", "Watch")
 CHANGES = Method("WatchService", "Changes")
 
@@ -54,5 +57,4 @@ ErrorInfo = _message("shardd.sdk.ErrorInfo")
 MAX_KEYS = 1024
 """The most keys in one MultiGet."""
 WITH_EXPIRY = ReadOptions(with_expiry=True)
-LATEST = ReadOptions(latest=True, with_expiry=True)
-"""The options of gets that are independent of each other."""
+TRACKED = ReadOptions(with_expiry=True, track=True)

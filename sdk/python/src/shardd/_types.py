@@ -1,10 +1,11 @@
 """The values that calls take and return."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Literal, NamedTuple
+from enum import Enum
+from typing import Final, Literal, NamedTuple
 
 from ._errors import InvalidError, ShardError
 from ._proto import Message
@@ -18,6 +19,18 @@ UNCOMMITTED = 2**64 - 1
 """The version that a transaction sees on a row that it has written itself."""
 
 _MAX_KEY_SIZE = 4096
+
+
+class Omitted(Enum):
+    """The default of a version. None is refused there, because it usually stands for a value that is missing by mistake."""
+
+    OMITTED = "omitted"
+
+    def __repr__(self) -> str:
+        return "..."
+
+
+OMITTED: Final = Omitted.OMITTED
 
 
 def to_bytes(data: Data) -> bytes:
@@ -47,6 +60,15 @@ def to_millis(duration: Duration | None) -> int:
     return 0 if duration is None else math.ceil(to_seconds(duration) * 1000)
 
 
+def to_staleness(duration: Duration | None) -> int:
+    """Returns milliseconds, and rounds down, because the duration is a bound."""
+    if duration is None:
+        return 0
+    if (millis := int(to_seconds(duration) * 1000)) < 1:
+        raise InvalidError(f"stale is {duration}, but must be at least 1 ms")
+    return min(millis, 2**32 - 1)
+
+
 def to_time(unix_ms: int) -> datetime | None:
     return datetime.fromtimestamp(unix_ms / 1000, timezone.utc) if unix_ms else None
 
@@ -59,7 +81,7 @@ class Row(NamedTuple):
     version: int
     """Grows with each write of the key."""
     expires: datetime | None = None
-    """The end of the row's TTL. Reads in update and begin leave it out."""
+    """The end of the row's TTL, or None if it has none."""
 
 
 def to_row(row: Message) -> Row:
@@ -90,6 +112,19 @@ class Stamped:
             raise InvalidError("a stamped key is known only after its commit")
         return self._key
 
+
+@dataclass(slots=True)
+class Call:
+    """What the hook on_call learns about a call. It may set the W3C trace context, to which the nodes then add their spans."""
+
+    operation: str
+    """Such as get, put, scan or update."""
+    traceparent: str = ""
+    tracestate: str = ""
+
+
+Done = Callable[[BaseException | None], object]
+Hook = Callable[[Call], Done | None]
 
 EventKind = Literal["row", "put", "delete", "expire", "delete_range", "reset", "mark", "progress", "stalled"]
 
@@ -184,6 +219,8 @@ class Keys:
 
     _span: Span
     _is_db = False
+    _is_open = False
+    """It was made without one of its bounds, perhaps by mistake."""
 
     @property
     def start(self) -> bytes:
@@ -202,8 +239,8 @@ def span_of(keys: Keys) -> Span:
     return keys._span
 
 
-def to_version(version: int | None) -> int | None:
-    return None if version is None else to_int(version)
+def to_version(version: int | Omitted) -> int | None:
+    return None if version is OMITTED else to_int(version)
 
 
 def to_keys(span: Span, keys: Iterable[Data]) -> list[bytes]:

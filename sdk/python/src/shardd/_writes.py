@@ -1,11 +1,13 @@
 """The steps of a batch or transaction, and what they make of the rows that a transaction reads."""
 
 import re
+import time
 from collections.abc import Iterable
+from datetime import datetime
 
 from ._errors import InvalidError
-from ._proto import Message, Step
-from ._types import UNCOMMITTED, Data, Duration, Keys, Row, Span, Stamped, span_of, to_bytes, to_int, to_millis
+from ._proto import DELETE, PUT, Message, Method, Step
+from ._types import UNCOMMITTED, Data, Duration, Keys, Row, Span, Stamped, span_of, to_bytes, to_int, to_millis, to_seconds, to_time
 
 
 class Holder:
@@ -53,11 +55,15 @@ class Writes:
         """Removes a key, which need not exist."""
         self._add(Step(delete={"key": self._span.key(key)}))
 
-    def delete_all(self, keys: Keys) -> None:
-        """Removes all keys of a range. Only the DB itself stands for every key, because an empty prefix is usually a mistake."""
+    def delete_all(self, keys: Keys, *, unbounded: bool = False) -> None:
+        """Removes all keys of a range.
+
+        An empty prefix, or a bound of None, often comes from a value that is missing. So such a range needs unbounded=True.
+        """
         span = self._span.require(span_of(keys))
-        if span == Span() and not keys._is_db:
-            raise InvalidError("the range to delete has an empty prefix, or no bounds: to delete every key, use the DB itself")
+        lacks_bound = keys._is_open or (span == Span() and not keys._is_db)
+        if lacks_bound and not unbounded:
+            raise InvalidError(f"the range to delete, {span}, has an empty prefix or lacks a bound: pass unbounded=True to confirm")
         if not span.empty:
             self._add(Step(delete_range={"start": span.start, "end": span.end, "unbounded": True}))
 
@@ -79,7 +85,7 @@ class Writes:
 
     def touch(self, key: Data, ttl: Duration) -> None:
         """Makes a row expire ttl after the commit. If the row is absent, the commit raises ConditionFailedError."""
-        self._modify(key, ttl, touch=True)
+        self._modify(key, to_seconds(ttl), touch=True)
 
     def if_version(self, key: Data, version: int) -> None:
         """Makes the commit raise ConditionFailedError unless the key has this version."""
@@ -101,6 +107,22 @@ class Writes:
         """Makes the commit raise LockLostError unless the lock is still held. Its key may be outside the range."""
         self._add(Step(check={"key": lock._key, "value": lock._value}))
         self._lock_steps.add(len(self._steps) - 1)
+
+
+def written_spans(method: Method, request: Message) -> list[Span]:
+    """Returns the keys that a request may change."""
+    if method in (PUT, DELETE):
+        return [Span.of_key(request.key)]
+    spans = []
+    for step in request.steps:
+        kind = step.WhichOneof("step")
+        if kind == "delete_range":
+            spans.append(Span(step.delete_range.start, step.delete_range.end or None))
+        elif kind == "put_stamped":
+            spans.append(Span.of_prefix(step.put_stamped.prefix))
+        elif kind != "check":
+            spans.append(Span.of_key(getattr(step, kind).key))
+    return spans
 
 
 class Overlay:
@@ -148,14 +170,25 @@ class Overlay:
             stored = None
         if key not in self.steps:
             return stored
-        value = stored.value if stored else None
+        value, expires = (stored.value, stored.expires) if stored else (None, None)
         for step in self.steps[key]:
+            expires = _expiry(step, value is None, expires)
             value = _apply(step, value)
-        return None if value is None else Row(key, value, UNCOMMITTED)
+        return None if value is None else Row(key, value, UNCOMMITTED, expires)
 
 
 def _replaces(step: Message) -> bool:
-    return not step.HasField("modify") or step.modify.HasField("put")
+    """A put that keeps the TTL depends on the stored row."""
+    return not step.HasField("modify") or (step.modify.HasField("put") and step.modify.ttl_ms > 0)
+
+
+def _expiry(step: Message, absent: bool, expires: datetime | None) -> datetime | None:
+    """Returns the expiry after a step, if the transaction commits now."""
+    if not step.HasField("modify"):
+        return None
+    if step.modify.ttl_ms and (absent or step.modify.WhichOneof("operation") in ("put", "touch")):
+        return to_time(time.time_ns() // 1_000_000 + step.modify.ttl_ms)
+    return None if absent else expires
 
 
 def _apply(step: Message, value: bytes | None) -> bytes | None:

@@ -1,4 +1,4 @@
-"""The client for asyncio. A client belongs to one event loop. Errors and results are those of the module shardd.
+"""The client for asyncio. A client may serve any number of event loops. Errors and results are those of the module shardd.
 
 If a task is cancelled during a write, the write may still happen.
 """

@@ -4,20 +4,33 @@ import math
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from datetime import datetime, timedelta
-from functools import partial
-from pathlib import Path
 from typing import TypeVar
 
-import grpc
-
+from .._directory import Directory, split_address
 from .._errors import InvalidError, OutcomeUnknownError
 from .._proto import CHANGES, DELETE, MAX_KEYS, PUT, WATCH
-from .._types import Committed, Data, Duration, Event, Keys, Row, Span, to_bytes, to_keys, to_seconds, to_version
-from . import runtime
+from .._security import Security
+from .._types import (
+    OMITTED,
+    Committed,
+    Data,
+    Duration,
+    Event,
+    Hook,
+    Keys,
+    Omitted,
+    Row,
+    Span,
+    to_bytes,
+    to_keys,
+    to_seconds,
+    to_time,
+    to_version,
+)
 from .lock import Lock
-from .nodes import Nodes
-from .reads import Reader, get_alone, get_together, scan_span
-from .streams import follow
+from .nodes import Context, Nodes
+from .reads import Reader, get, read_options, report_scan, scan_span
+from .streams import Follower
 from .transaction import Batch, Transaction, committed, update
 
 T = TypeVar("T")
@@ -29,14 +42,14 @@ class Range(Keys):
     Each method that takes a timeout retries for that long, by default for the timeout of connect.
     """
 
-    def __init__(self, nodes: Nodes, gets: runtime.Gets, span: Span) -> None:
-        self._nodes, self._gets, self._span = nodes, gets, span
+    def __init__(self, context: Context, span: Span) -> None:
+        self._context, self._span = context, span
 
     def __repr__(self) -> str:
         return f"<shardd.{type(self).__name__} {self._span}>"
 
     def _narrow(self, span: Span) -> "Range":
-        return Range(self._nodes, self._gets, self._span.require(span))
+        return Range(self._context, self._span.require(span))
 
     def prefix(self, prefix: Data) -> "Range":
         """Returns the keys that start with the prefix, which must be within this range."""
@@ -44,28 +57,56 @@ class Range(Keys):
 
     def range(self, start: Data | None, end: Data | None) -> "Range":
         """Returns the keys in [start, end), which must be within this range. None keeps the bound of this range."""
-        return self._narrow(Span(self.start if start is None else to_bytes(start), self.end if end is None else to_bytes(end)))
+        keys = self._narrow(Span(self.start if start is None else to_bytes(start), self.end if end is None else to_bytes(end)))
+        keys._is_open = not start or end is None
+        return keys
 
     def key(self, key: Data) -> "Range":
         """Returns the range of one key, for example to watch it."""
         return self._narrow(Span.of_key(self._span.key(key)))
 
-    async def get(self, key: Data, *, timeout: Duration | None = None) -> bytes | None:
-        """Returns the value of a key, or None if it is absent."""
-        row = await self._gets.get(self._span.key(key), self._nodes.seconds(timeout))
-        return row.value if row else None
+    def low_priority(self) -> "Range":
+        """Returns the same keys, with calls that yield to other work. Use it for imports and other bulk jobs."""
+        keys = Range(Context(self._context.nodes, self._context.timeout, low_priority=True), self._span)
+        keys._is_db, keys._is_open = self._is_db, self._is_open
+        return keys
 
-    async def get_row(self, key: Data, *, timeout: Duration | None = None) -> Row | None:
-        """Returns the value of a key with its version and expiry, or None if it is absent."""
-        return await self._gets.get(self._span.key(key), self._nodes.seconds(timeout))
+    async def get(
+        self, key: Data, *, at_follower: bool = False, stale: Duration | None = None, timeout: Duration | None = None
+    ) -> bytes | None:
+        """Returns the value of a key, or None if it is absent.
 
-    async def get_rows(self, keys: Iterable[Data], *, timeout: Duration | None = None) -> list[Row | None]:
-        """Returns the rows of the keys in one consistent snapshot, in the same order, with None for each absent key."""
-        wanted = to_keys(self._span, keys)
-        if len(wanted) <= MAX_KEYS:
-            return await Reader(self._nodes, self._nodes.seconds(timeout)).get(wanted)
-        async with self.read(timeout=timeout) as tx:
-            return await tx.get_rows(wanted)
+        at_follower reads the replica that is nearest to the client's node, with the same guarantee. With stale, any replica
+        may respond at once, and the result may lack the writes of that much time.
+        """
+        with self._context.report("get", timeout) as context:
+            found = await get(context, self._span.key(key), read_options(at_follower, stale))
+        return None if found is None else found.value
+
+    async def get_row(
+        self, key: Data, *, at_follower: bool = False, stale: Duration | None = None, timeout: Duration | None = None
+    ) -> Row | None:
+        """Like get, but also returns the version and the expiry."""
+        wanted = self._span.key(key)
+        with self._context.report("get", timeout) as context:
+            found = await get(context, wanted, read_options(at_follower, stale))
+        return None if found is None else Row(wanted, found.value, found.version, to_time(found.expires_unix_ms))
+
+    async def get_rows(
+        self, keys: Iterable[Data], *, at_follower: bool = False, stale: Duration | None = None, timeout: Duration | None = None
+    ) -> list[Row | None]:
+        """Returns the rows of the keys in the same order, with None for each absent key.
+
+        They are of one consistent snapshot, unless stale is set. The options are those of get.
+        """
+        wanted, reader = to_keys(self._span, keys), Reader(self._context, read_options(at_follower, stale))
+        with self._context.report("multi-get", timeout) as context:
+            try:
+                if len(wanted) > MAX_KEYS and stale is None:
+                    await reader.begin(context, self._span)
+                return await reader.get(context, wanted)
+            finally:
+                reader.state.end()
 
     def scan(
         self,
@@ -75,22 +116,25 @@ class Range(Keys):
         reverse: bool = False,
         keys_only: bool = False,
         latest: bool = False,
+        at_follower: bool = False,
+        stale: Duration | None = None,
         timeout: Duration | None = None,
     ) -> AsyncGenerator[Row, None]:
         """Iterates over the rows of one consistent snapshot, in key order. The timeout applies to each page.
 
         after skips the keys up to and including that one, in the direction of the scan. With latest, each row is as the
-        scan finds it, and the nodes keep no snapshot, which suits a scan of hours.
+        scan finds it, and the nodes keep no snapshot, which suits a scan of hours. at_follower and stale work as in get, and
+        a stale scan has no snapshot either.
         """
-        reader = Reader(self._nodes, self._nodes.seconds(timeout), latest=latest)
-        return reader.scan(scan_span(self._span, after, limit, reverse), limit, reverse, keys_only)
+        span, reader = scan_span(self._span, after, limit, reverse), Reader(self._context, read_options(at_follower, stale, latest))
+        return report_scan(self._context.within(timeout), lambda context: reader.scan(context, span, limit, reverse, keys_only))
 
     async def put(
         self,
         key: Data,
         value: Data,
         *,
-        if_version: int | None = None,
+        if_version: int | Omitted = OMITTED,
         ttl: Duration | None = None,
         keep_ttl: bool = False,
         timeout: Duration | None = None,
@@ -102,58 +146,66 @@ class Range(Keys):
         """
         if ttl is None and not keep_ttl:
             request = PUT.request(key=self._span.key(key), value=to_bytes(value), if_version=to_version(if_version))
-            version: int = (await self._nodes.write(PUT, request, self._nodes.seconds(timeout))).version
+            with self._context.report("put", timeout) as context:
+                version: int = (await context.write(PUT, request)).version
             return version
-        batch = self.batch(timeout=timeout)
-        if if_version is not None:
-            batch.if_version(key, if_version)
-        batch.put(key, value, ttl=ttl, keep_ttl=keep_ttl)
-        return (await batch.commit()).version
 
-    async def delete(self, key: Data, *, if_version: int | None = None, timeout: Duration | None = None) -> int:
+        def add(batch: Batch) -> None:
+            if if_version is not OMITTED:
+                batch.if_version(key, if_version)
+            batch.put(key, value, ttl=ttl, keep_ttl=keep_ttl)
+
+        return (await self._step("put", timeout, add)).version
+
+    async def delete(self, key: Data, *, if_version: int | Omitted = OMITTED, timeout: Duration | None = None) -> int:
         """Removes a key, which need not exist, and returns the version of the deletion. if_version works as in put."""
         request = DELETE.request(key=self._span.key(key), if_version=to_version(if_version))
-        version: int = (await self._nodes.write(DELETE, request, self._nodes.seconds(timeout))).version
+        with self._context.report("delete", timeout) as context:
+            version: int = (await context.write(DELETE, request)).version
         return version
 
     async def put_stamped(
         self, prefix: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> bytes:
         """Stores a value under the prefix and a unique stamp that grows with the order of commits, and returns that key."""
-        return (await self._step(timeout, lambda batch: batch.put_stamped(prefix, value, ttl=ttl))).stamped_keys[0]
+        return (await self._step("put-stamped", timeout, lambda batch: batch.put_stamped(prefix, value, ttl=ttl))).stamped_keys[0]
 
-    async def _step(self, timeout: Duration | None, add: Callable[[Batch], object]) -> Committed:
-        batch = self.batch(timeout=timeout)
+    async def _step(self, operation: str, timeout: Duration | None, add: Callable[[Batch], object]) -> Committed:
+        batch = self.batch()
         add(batch)
-        return await batch.commit()
+        with self._context.report(operation, timeout) as context:
+            return await batch._commit(context)
 
-    async def delete_all(self, *, timeout: Duration | None = None) -> int:
-        """Atomically removes all keys of the range, in up to 1,024 shards, and returns the version. It refuses an empty prefix."""
-        return (await self._step(timeout, lambda batch: batch.delete_all(self))).version
+    async def delete_all(self, *, unbounded: bool = False, timeout: Duration | None = None) -> int:
+        """Atomically removes all keys of the range, in up to 1,024 shards, and returns the version.
+
+        An empty prefix, or a bound of None, often comes from a value that is missing. So such a range needs unbounded=True.
+        """
+        return (await self._step("delete-all", timeout, lambda batch: batch.delete_all(self, unbounded=unbounded))).version
 
     async def add(self, key: Data, number: int, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Adds to a 64-bit counter in decimal text, and returns the sum. ttl applies only if this creates the row."""
-        return (await self._step(timeout, lambda batch: batch.add(key, number, ttl=ttl))).number
+        return (await self._step("add", timeout, lambda batch: batch.add(key, number, ttl=ttl))).number
 
     async def max(self, key: Data, number: int, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Like add, but stores and returns the higher of the two numbers."""
-        return (await self._step(timeout, lambda batch: batch.max(key, number, ttl=ttl))).number
+        return (await self._step("max", timeout, lambda batch: batch.max(key, number, ttl=ttl))).number
 
     async def min(self, key: Data, number: int, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Like add, but stores and returns the lower of the two numbers."""
-        return (await self._step(timeout, lambda batch: batch.min(key, number, ttl=ttl))).number
+        return (await self._step("min", timeout, lambda batch: batch.min(key, number, ttl=ttl))).number
 
     async def append(self, key: Data, suffix: Data, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Adds bytes to the end of a value, and returns the version. ttl applies only if this creates the row."""
-        return (await self._step(timeout, lambda batch: batch.append(key, suffix, ttl=ttl))).version
+        return (await self._step("append", timeout, lambda batch: batch.append(key, suffix, ttl=ttl))).version
 
     async def touch(self, key: Data, ttl: Duration, *, timeout: Duration | None = None) -> int:
         """Makes a row expire after ttl, and returns its new version. It raises ConditionFailedError if the row is absent."""
-        return (await self._step(timeout, lambda batch: batch.touch(key, ttl))).version
+        return (await self._step("touch", timeout, lambda batch: batch.touch(key, ttl))).version
 
     def batch(self, *, timeout: Duration | None = None) -> Batch:
         """Returns an empty batch."""
-        return Batch(self._nodes, self._span, self._nodes.seconds(timeout))
+        return Batch(self._context.within(timeout), self._span)
 
     async def update(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Duration | None = None) -> T:
         """Runs a function in a transaction, commits it, and returns the function's result. If that raises, nothing is written.
@@ -161,29 +213,44 @@ class Range(Keys):
         After a conflict the function runs again, so it must have no other side effects. After two conflicts, other writers
         wait for it. The timeout applies to each request, and a conflict after the timeout raises ConflictError.
         """
-        return await update(self._nodes, self._span, self._nodes.seconds(timeout), function)
+        with self._context.report("update", timeout) as context:
+            return await update(context, self._span, function)
 
-    def begin(self, *, timeout: Duration | None = None) -> Transaction:
-        """Returns a transaction that is not retried. The timeout applies to each request."""
-        return Transaction(self._nodes, self._span, self._nodes.seconds(timeout), writable=True)
+    def begin(self, *, at: int | Omitted = OMITTED, timeout: Duration | None = None) -> Transaction:
+        """Returns a transaction that is not retried. The timeout applies to each request, and at works as in read."""
+        return self._transaction(at, timeout, writable=True)
 
-    def read(self, *, timeout: Duration | None = None) -> Transaction:
-        """Returns a transaction that only reads. It may read any amount, never conflicts, and makes no writer wait."""
-        return Transaction(self._nodes, self._span, self._nodes.seconds(timeout), writable=False)
+    def read(self, *, at: int | Omitted = OMITTED, timeout: Duration | None = None) -> Transaction:
+        """Returns a transaction that only reads. It may read any amount, never conflicts, and makes no writer wait.
+
+        With at, it has the same snapshot as the open transaction whose read_version that is, which may be in another process.
+        """
+        return self._transaction(at, timeout, writable=False)
+
+    def _transaction(self, at: int | Omitted, timeout: Duration | None, *, writable: bool) -> Transaction:
+        version = to_version(at)
+        if version is not None and version <= 0:
+            raise InvalidError(f"at is {version}, but must be the read_version of a transaction")
+        registered = version is not None or self._context.nodes.registrations.take()
+        return Transaction(
+            self._context.within(timeout), self._span, writable=writable, caller_renews=not registered, at=version or 0
+        )
 
     def watch(
         self, *, now: bool = False, version: int | None = None, cursor: str | None = None, reset_if_lost: bool = False
     ) -> AsyncGenerator[Event, None]:
         """Iterates over the current rows and then each change, once and in order for each key, across failures of nodes.
 
-        now skips the current rows, and delivers every write that begins after the first mark. version also delivers earlier
-        changes above that version. cursor resumes an earlier watch of the same range. If the nodes no longer have the next
-        changes, it raises HistoryLostError, or with reset_if_lost delivers a reset and the current rows.
+        now skips the current rows. It begins at this call, and delivers every later write of this client, and every write that
+        begins after the first mark. version also delivers earlier changes above that version. cursor resumes an earlier watch
+        of the same range. If the nodes no longer have the next changes, it raises HistoryLostError, or with reset_if_lost
+        delivers a reset and the current rows.
         """
         if bool(now) + (version is not None) + (cursor is not None) > 1:
             raise InvalidError("pass only one of now, version and cursor")
         start = {"now": now or None, "version": version, "cursor": cursor}
-        return follow(self._nodes, WATCH, WATCH.request(**self._bounds(), **start, reset_if_lost=reset_if_lost))
+        request = WATCH.request(**self._bounds(), **start, reset_if_lost=reset_if_lost)
+        return Follower(self._context, WATCH, request).events(at_once=bool(now) or version is not None)
 
     def changes(self, *, since: datetime | None = None, cursor: str | None = None) -> AsyncGenerator[Event, None]:
         """Iterates over a feed from the continuous backup, which can resume after days.
@@ -193,7 +260,7 @@ class Range(Keys):
         if since is not None and cursor is not None:
             raise InvalidError("pass either since or cursor")
         unix_ms = None if since is None else int(since.timestamp() * 1000)
-        return follow(self._nodes, CHANGES, CHANGES.request(**self._bounds(), time_unix_ms=unix_ms, cursor=cursor))
+        return Follower(self._context, CHANGES, CHANGES.request(**self._bounds(), time_unix_ms=unix_ms, cursor=cursor)).events()
 
     def _bounds(self) -> dict[str, bytes | None]:
         return {"start": self._span.nonempty().start, "end": self._span.end}
@@ -204,7 +271,7 @@ class Range(Keys):
         If this process dies, the lock becomes free after ttl. A ttl of 10 s or more survives the failure of a node.
         """
         seconds = wait.total_seconds() if isinstance(wait, timedelta) else wait
-        return Lock(self._nodes, self._span.key(key), to_seconds(ttl), holder, seconds)
+        return Lock(self._context, self._span.key(key), to_seconds(ttl), holder, seconds)
 
 
 class DB(Range):
@@ -217,11 +284,14 @@ class DB(Range):
 
         That is possible for eight minutes after the first attempt. Later, the outcome stays unknown.
         """
-        return committed(await self._nodes.repeat(error._write, self._nodes.seconds(timeout)))
+        if getattr(error, "_write", None) is None:
+            raise TypeError(f"pass the OutcomeUnknownError of a write, not {error!r}")
+        with self._context.report("retry", timeout) as context:
+            return committed(await context.send(error._write))
 
     async def close(self) -> None:
         """Interrupts all calls, and closes the connections. Locks that are still held expire."""
-        await self._nodes.close()
+        await self._context.nodes.close()
 
     async def __aenter__(self) -> "DB":
         return self
@@ -239,6 +309,8 @@ def connect(
     key_file: str | os.PathLike[str] | None = None,
     server_name: str | None = None,
     token: str | Callable[[], str] | None = None,
+    discover: bool = True,
+    on_call: Hook | None = None,
 ) -> DB:
     """Returns a client, which connects with its first call.
 
@@ -250,19 +322,13 @@ def connect(
         key_file: the PEM file of its private key.
         server_name: the name to expect in the certificates of all nodes. By default it is the host of each endpoint.
         token: a token, or a function that returns the current one for each request.
+        discover: whether to use the other nodes of the cluster too, where they can be reached, and to spread over them.
+        on_call: a function that gets a Call before each call. It may return a function, which gets the error, or None, at the end.
+
+    The files are read again for each new connection, so they may be renewed.
     """
     addresses = [address.strip() for address in (endpoints.split(",") if isinstance(endpoints, str) else endpoints)]
-    if not addresses or not all("/" not in address and address.rpartition(":")[2].isdigit() for address in addresses):
+    if not addresses or not all(map(split_address, addresses)):
         raise InvalidError(f"the endpoints are {endpoints!r}, but each must be HOST:PORT")
-    if (cert_file is None) != (key_file is None):
-        raise InvalidError("pass both cert_file and key_file, or neither")
-    credentials = None
-    if ca_file is not None:
-        credentials = grpc.ssl_channel_credentials(
-            *(None if name is None else Path(name).read_bytes() for name in (ca_file, key_file, cert_file))
-        )
-    elif any(option is not None for option in (cert_file, server_name, token)):
-        raise InvalidError("cert_file, server_name and token need TLS: pass ca_file")
-    current_token = (lambda: token) if isinstance(token, str) else token
-    nodes = Nodes(addresses, to_seconds(timeout), credentials, server_name, current_token)
-    return DB(nodes, runtime.Gets(partial(get_alone, nodes), partial(get_together, nodes)), Span())
+    security = Security(ca_file, cert_file, key_file, server_name, token)
+    return DB(Context(Nodes(Directory(addresses, discover), security, on_call), to_seconds(timeout)), Span())

@@ -10,68 +10,81 @@ from .._proto import WATCH
 from .._types import Span
 from .._writes import Holder
 from . import runtime
-from .nodes import Nodes
-from .streams import follow
+from .nodes import Context
+from .streams import Follower
 from .transaction import Batch
-
-_CLEAN_UP_FOR = 1.0
-"""Seconds in which an interrupted acquire tries to remove its row."""
 
 
 class Lock(Holder):
     """A row with a TTL, which is renewed in the background. As a context manager, it is acquired and released.
 
     A paused process can lose a lock without noticing. So fence writes to Shardd with if_held, and others with token.
-    A Lock is acquired once, and waiters get their turns in no particular order.
+    A Lock is acquired once, and waiters get their turns in no particular order. A forked child does not hold it.
     """
 
     token = 0
     """The fencing token. Each later holder has a higher one."""
 
-    def __init__(self, nodes: Nodes, key: bytes, ttl: float, holder: str, wait: float) -> None:
+    def __init__(self, context: Context, key: bytes, ttl: float, holder: str, wait: float) -> None:
         if ttl < 1:
             raise InvalidError(f"the lock's TTL is {ttl} s, but must be at least 1 s")
-        self._nodes, self._key, self._ttl, self._wait = nodes, key, ttl, wait
-        self._value = f"{os.urandom(16).hex()} {holder}".encode()
+        self._context, self._key, self._ttl, self._holder, self._wait = context.for_upkeep(), key, ttl, holder, wait
+        self._value = self._new_value()
         self._ended = runtime.Flag()
-        self._renewer: runtime.Task | None = None
+        self._pid = os.getpid()
+        self._released = False
         # The TTL counts from before its write was sent, so the holder gives up before the row expires.
         self._renewed = -math.inf
+
+    def _new_value(self) -> bytes:
+        return f"{os.urandom(16).hex()} {self._holder}".encode()
 
     @property
     def held(self) -> bool:
         """False once the lock is released or may have expired."""
-        return self.token != 0 and not self._ended.is_set() and time.monotonic() < self._renewed + self._ttl
+        is_mine = self.token != 0 and self._pid == os.getpid()
+        return is_mine and not self._ended.is_set and time.monotonic() < self._renewed + self._ttl
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits until the lock is released or may have expired. Returns False if so many seconds pass first."""
-        return await self._ended.wait(timeout)
+        is_inherited = self.token != 0 and self._pid != os.getpid()
+        return is_inherited or await self._ended.wait(timeout)
 
     async def acquire(self) -> None:
         """Takes the lock, or raises LockHeldError if another holder keeps it for the whole wait."""
         if self.token:
             raise InvalidError("the lock was acquired before: create a new one")
+        # Forked workers may have copies of this object, and the cleanup of an earlier attempt may still run.
+        self._value, self._pid = self._new_value(), os.getpid()
         until = time.monotonic() + self._wait
-        while not await self._try():
-            if not await self._becomes_free(until):
-                raise LockHeldError(f"the lock {self._key!r} is held")
-        self._renewer = self._nodes.start(self._ended, self._keep)
+        with self._context.report("lock") as context:
+            while not await self._try(context):
+                if not await self._becomes_free(until):
+                    raise LockHeldError(f"the lock {self._key!r} is held")
+            context.nodes.pool().start(self._keep, self._ended)
 
-    async def _try(self) -> bool:
-        batch = Batch(self._nodes, Span(), self._nodes.timeout)
-        batch.if_absent(self._key)
-        batch.put(self._key, self._value, ttl=self._ttl)
+    async def _try(self, context: Context) -> bool:
+        take, free = Batch(context, Span()), self._freeing()
+        take.if_absent(self._key)
+        take.put(self._key, self._value, ttl=self._ttl)
+
+        async def undo() -> None:
+            await take._commit(self._context)  # otherwise it could arrive after the deletion
+            await free._commit(self._context)
+
         self._renewed, token = time.monotonic(), 0
         try:
-            token = (await batch.commit()).version
+            token = (await take._commit(context)).version
             while time.monotonic() - self._renewed > self._ttl / 2:  # the write has waited, so little of the TTL may be left
-                await self._renew(self._nodes.timeout)
+                await self._renew(context.timeout)
         except (ConditionFailedError, LockLostError):
             return False
+        except GeneratorExit:
+            raise
         except BaseException as error:
-            if token or not isinstance(error, NotDoneError):
-                with suppress(ShardError):  # the row expires otherwise
-                    await self._free(_CLEAN_UP_FOR)
+            may_be_taken = take._write and take._write.maybe_done and not isinstance(error, NotDoneError)
+            if token or may_be_taken:
+                await context.clean_up_behind(undo)  # the row expires otherwise
             raise
         self.token = token
         return True
@@ -79,7 +92,7 @@ class Lock(Holder):
     async def _becomes_free(self, until: float) -> bool:
         request = WATCH.request(start=self._key, end=Span.of_key(self._key).end, reset_if_lost=True)
         taken = False
-        async with aclosing(follow(self._nodes, WATCH, request, until)) as events:
+        async with aclosing(Follower(self._context, WATCH, request, until).events()) as events:
             async for event in events:
                 if event.key:
                     taken = event.kind in ("row", "put")
@@ -88,42 +101,45 @@ class Lock(Holder):
         return False
 
     async def _renew(self, timeout: float) -> None:
-        sent = time.monotonic()
-        batch = Batch(self._nodes, Span(), timeout)
+        sent, context = time.monotonic(), self._context.for_upkeep(timeout)
+        batch = Batch(context, Span())
         batch.if_held(self)
         batch.touch(self._key, self._ttl)
-        await batch.commit()
+        await batch._commit(context)
         self._renewed = sent
 
     async def _keep(self) -> None:
-        try:
-            with suppress(ShardError):
-                while not await self._ended.wait(self._renewed + self._ttl / 3 - time.monotonic()) and self.held:
-                    await self._renew(self._renewed + self._ttl - time.monotonic())
-        finally:
-            self._ended.set()
+        """The pool sets _ended when this returns."""
+        with suppress(ShardError):
+            while not await self._ended.wait(self._renewed + self._ttl / 3 - time.monotonic()) and self.held:
+                await self._renew(self._renewed + self._ttl - time.monotonic())
 
-    async def _free(self, timeout: float) -> None:
-        batch = Batch(self._nodes, Span(), timeout)
+    def _freeing(self) -> Batch:
+        batch = Batch(self._context, Span())
         batch.if_held(self)
         batch.delete(self._key)
-        await batch.commit()
+        return batch
 
-    async def release(self) -> None:
-        """Frees the lock, or raises LockLostError if it was no longer held. After any other error, it expires."""
-        renewer, self._renewer = self._renewer, None
-        if renewer:
-            self._ended.set()
-            await renewer.join()
-            await self._free(self._nodes.timeout)
+    async def release(self) -> bool:
+        """Frees the lock, and returns True if it was held until now. If the nodes cannot be reached, the lock expires.
+
+        It raises no ShardError, because a caller would take that for a failure of the work that the lock has guarded.
+        """
+        if not self.token or self._released or self._pid != os.getpid():
+            return False
+        self._released = True
+        self._ended.set()
+        free = self._freeing()
+        try:
+            with self._context.report("release") as context:
+                await context.clean_up(lambda: free._commit(context))
+        except Exception:  # also that of a token function
+            return False
+        return True
 
     async def __aenter__(self) -> "Lock":
         await self.acquire()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        try:
-            await self.release()
-        except ShardError:
-            if kind is None:  # otherwise the block's own error matters more
-                raise
+    async def __aexit__(self, *_: object) -> None:
+        await self.release()

@@ -1,198 +1,237 @@
-"""Connections, failover and retries."""
+"""Calls, with their failover and retries."""
 
-import random
+import logging
+import os
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
 
-import grpc
-
-from .._errors import ClosedError, InvalidError, UnavailableError
-from .._proto import MULTI_GET, UNARY, Message, Method
-from .._retry import FIRST_LIMIT, Failure, Write, new_request_id, pause
-from .._types import Duration, to_seconds
+from .._connection import Request
+from .._directory import Directory
+from .._errors import DeniedError, InvalidError, UnavailableError
+from .._proto import Message, Method
+from .._retry import FIRST_LIMIT, Failure, Write, pause
+from .._security import Security
+from .._types import Call, Done, Duration, Hook, to_seconds
+from .._writes import written_spans
 from . import runtime
-from .states import States
+from .pool import Pool
+from .states import Registrations, States
 
-_CLUSTER_HEADER = "shardd-cluster"
-_MAX_REQUEST_SIZE = 64 << 20
+if TYPE_CHECKING:
+    from .streams import Follower
 
-_CHANNEL_OPTIONS = [
-    ("grpc.lb_policy_name", "round_robin"),  # among the addresses of one name
-    ("grpc.enable_retries", 0),  # a hidden attempt would make "not done" untrue
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.service_config_disable_resolution", 1),
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 1000),
-    ("grpc.keepalive_time_ms", 3000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.keepalive_timeout_ms", 3000),
-    ("grpc.http2.ping_timeout_ms", 3000),
-    ("grpc.http2.max_pings_without_data", 0),
-]
+T = TypeVar("T")
 
+CLEAN_UP_FOR = 1.0
+"""Seconds for which cleanup may delay a cancellation, or close."""
+_MAX_REQUEST_SIZE = 63 << 20
 
-class Endpoint:
-    """One address. Its channel is created on first use, because under asyncio it belongs to the running loop."""
-
-    def __init__(self, address: str) -> None:
-        self.address = address
-        self.channel: Any = None
-        self.stubs: dict[Method, Any] = {}
-        self.checked = False
+_log = logging.getLogger("shardd")
+_clients: "weakref.WeakSet[Nodes]" = weakref.WeakSet()
 
 
 class Nodes:
-    """Sends all calls to one endpoint, and moves to the next one when that fails."""
+    """What all handles of a client share. It has a pool for each event loop, and a forked child starts without any."""
 
-    def __init__(
-        self,
-        addresses: Sequence[str],
-        timeout: float,
-        credentials: grpc.ChannelCredentials | None,
-        server_name: str | None,
-        token: Callable[[], str] | None,
-    ) -> None:
-        self.timeout = timeout
-        self._credentials, self._token = credentials, token
-        self._options = _CHANNEL_OPTIONS + ([("grpc.ssl_target_name_override", server_name)] if server_name else [])
-        self._endpoints = [Endpoint(address) for address in random.sample(addresses, len(addresses))]
-        self.current = self._endpoints[0]
+    def __init__(self, directory: Directory, security: Security, hook: Hook | None) -> None:
+        self.directory, self.security, self.hook = directory, security, hook
         self.closed = False
-        self._cluster = "any"
-        self._lock = threading.Lock()  # guards the rest, and the creation of channels
-        self._tasks: dict[runtime.Flag, runtime.Task] = {}
-        self.states = States(self)
+        self.registrations = Registrations()
+        self.starting: set[Follower] = set()
+        """Watches that have been called, but have not begun at a node."""
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+        self._pools: dict[Any, Pool] = {}
+        self._states: dict[Pool, States] = {}
+        self._inherited: list[Pool] = []  # never finalized, because that could touch the parent's event loop
+        _clients.add(self)
 
-    def seconds(self, timeout: Duration | None) -> float:
-        return self.timeout if timeout is None else to_seconds(timeout)
-
-    def metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("authorization", "Bearer " + self._token().strip()),) if self._token else ()
-
-    async def read(self, method: Method, request: Message, timeout: float, *, once: bool = False) -> Message:
-        """Makes a call that is safe to repeat without an id."""
-        return await self._send(method, request.SerializeToString(), timeout, None, once)
-
-    async def write(self, method: Method, request: Message, timeout: float) -> Message:
-        """Makes a call that takes effect at most once."""
-        request.request_id = new_request_id()
-        payload = request.SerializeToString()
-        return await self._send(method, payload, timeout, Write(method, payload), False)
-
-    async def repeat(self, write: Write, timeout: float) -> Message:
-        return await self._send(write.method, write.payload, timeout, write, False)
-
-    async def _send(self, method: Method, payload: bytes, timeout: float, write: Write | None, once: bool) -> Message:
-        if len(payload) > _MAX_REQUEST_SIZE:  # gRPC's refusal would look like an overload with an unknown outcome
-            raise InvalidError(f"the request has {len(payload)} bytes, but a value may have 1 MiB, and a batch 4 MiB")
-        deadline, limit, failures = time.monotonic() + timeout, FIRST_LIMIT, 0
-        while True:
-            endpoint, sent = self.current, False
-            try:
-                failure = None if endpoint.checked else await self.check(endpoint, deadline)
-                if write and write.maybe_done and write.time_left() < limit:
-                    failure = Failure(UnavailableError("it is too old to be repeated: read its keys"), final=True)
-                if not failure:
-                    metadata, sent = self.metadata(), True
-                    left = min(limit, deadline - time.monotonic())
-                    return await endpoint.stubs[method](payload, timeout=left, metadata=metadata)
-            except grpc.RpcError as error:
-                failure = Failure.of(error, endpoint.address)
-            except BaseException as error:
-                failure = self.interruption(error, write is not None and write.maybe_done)
-            if write and sent and not failure.refused:
-                write.maybe_done = True
-            failure = self.failed(endpoint, failure)
-            failures += 1
-            wait = pause(failures)
-            if failure.final or once or time.monotonic() + wait >= deadline:
-                raise write.error(failure) if write else failure.error
-            if failure.needs_time:
-                limit = min(2 * limit, 60)
-            await runtime.sleep(wait)
-
-    def interruption(self, error: BaseException, maybe_done: bool = False) -> Failure:
-        """Raises an error that is not gRPC's again, unless close has caused it, or it would hide an unknown outcome."""
-        if self.closed and isinstance(error, runtime.INTERRUPTIONS):
-            return _closed()
-        if maybe_done and isinstance(error, Exception):
-            return Failure(InvalidError(repr(error)), final=True)
-        raise error
-
-    async def check(self, endpoint: Endpoint, deadline: float) -> Failure | None:
-        """Asks a new or failed endpoint for no keys, to learn whether it is up and belongs to the right cluster.
-
-        If this fails, the real call was never sent. So a write to a cluster that is down is known not to have happened.
-        """
+    def pool(self) -> Pool:
+        pool = self._pools.get(runtime.scope())
+        if pool and not pool.closed and self._pid == os.getpid():
+            return pool
+        self.after_fork()
         with self._lock:
+            for scope, old in list(self._pools.items()):
+                if runtime.has_ended(scope) or (old.closed and not self.closed):
+                    old.shut()
+                    del self._pools[scope]
+                    self._states.pop(old, None)
+            if (pool := self._pools.get(runtime.scope())) is None:
+                pool = self._pools[runtime.scope()] = Pool(self.directory, self.security)
             if self.closed:
-                return _closed()
-            if endpoint.channel is None:
-                self._open(endpoint)
-        timeout = min(FIRST_LIMIT, deadline - time.monotonic())
-        metadata = (*self.metadata(), (_CLUSTER_HEADER, self._cluster))
-        headers = await runtime.headers_of(endpoint.stubs[MULTI_GET], b"", timeout=timeout, metadata=metadata)
-        cluster = headers.get(_CLUSTER_HEADER, self._cluster)  # a proxy may drop the header
-        with self._lock:
-            if self._cluster not in ("any", cluster):
-                return Failure(UnavailableError(f"{endpoint.address} belongs to another cluster"))
-            self._cluster, endpoint.checked = cluster, not self.closed
-        return None
+                pool.shut()
+            return pool
 
-    def _open(self, endpoint: Endpoint) -> None:
-        target = "dns:///" + endpoint.address
-        if self._credentials:
-            channel = runtime.channels.secure_channel(target, self._credentials, self._options)
-        else:
-            channel = runtime.channels.insecure_channel(target, self._options)
-        endpoint.channel = channel
-        endpoint.stubs = {m: channel.unary_unary(m.path, response_deserializer=m.response.FromString) for m in UNARY}
+    def states(self) -> States:
+        pool = self.pool()
+        return self._states.get(pool) or self._states.setdefault(pool, States(pool))
 
-    def failed(self, endpoint: Endpoint, failure: Failure) -> Failure:
-        """Moves on if another endpoint may do better, and returns the failure to report."""
-        if failure.final:
-            return failure
-        if self.closed:
-            return _closed()
-        if not failure.from_node:
-            endpoint.checked = False
-        if self.current is endpoint:
-            self.current = self._endpoints[(self._endpoints.index(endpoint) + 1) % len(self._endpoints)]
-            self.current.checked = False  # it may be the cause, and a check gives up sooner than a later attempt
-        return failure
-
-    def start(self, stop: runtime.Flag, run: Callable[[], Awaitable[None]]) -> runtime.Task:
-        """Runs a function in the background. It must return soon after stop is set, which close does too."""
-
-        async def run_and_leave() -> None:
-            try:
-                await run()
-            finally:
-                with self._lock:
-                    del self._tasks[stop]
-
-        with self._lock:
-            if self.closed:
-                stop.set()
-            task = self._tasks[stop] = runtime.Task(run_and_leave)
-        return task
+    def after_fork(self) -> None:
+        """Also runs before each call, because servers such as uWSGI fork without telling Python."""
+        if self._pid == os.getpid():
+            return
+        pools = list(self._pools.values())
+        self._lock, self._pools, self._states, self.starting = threading.RLock(), {}, {}, set()
+        self._inherited += pools
+        self.directory.after_fork()
+        self._pid = os.getpid()
+        for pool in pools:
+            pool.disown()
 
     async def close(self) -> None:
-        with self._lock:
-            self.closed = True
-            tasks = dict(self._tasks)
-        for stop in tasks:
-            stop.set()
-        for endpoint in self._endpoints:
-            endpoint.checked = False
-            if endpoint.channel is not None:
-                await endpoint.channel.close()
-        for task in tasks.values():
-            await task.join()
+        own = self.pool()
+        try:
+            if states := self._states.get(own):
+                await states.release_ended(CLEAN_UP_FOR)
+        finally:
+            with self._lock:
+                self.closed = True
+            for scope, pool in list(self._pools.items()):
+                runtime.run_in(scope, pool.shut)
+        await own.close()
+
+    def __del__(self, getpid: Callable[[], int] = os.getpid) -> None:
+        if self._pid == getpid():
+            for pool in list(self._pools.values()):
+                pool.stop.set()
 
 
-def _closed() -> Failure:
-    return Failure(ClosedError("the client is closed"), final=True)
+def _after_fork() -> None:
+    for nodes in list(_clients):
+        nodes.after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+class Context:
+    """Sends requests with one timeout, priority and trace context. As a context manager, it reports the end of a call."""
+
+    __slots__ = ("_done", "call", "low_priority", "nodes", "timeout")
+
+    def __init__(self, nodes: Nodes, timeout: float, low_priority: bool = False, call: Call | None = None) -> None:
+        self.nodes, self.timeout, self.low_priority, self.call = nodes, timeout, low_priority, call
+        self._done: Done | None = None
+
+    def within(self, timeout: Duration | None) -> "Context":
+        return self if timeout is None else Context(self.nodes, to_seconds(timeout), self.low_priority, self.call)
+
+    def for_upkeep(self, timeout: float | None = None) -> "Context":
+        """Returns a context for renewals and releases. Others wait for those, so they never have low priority."""
+        return Context(self.nodes, self.timeout if timeout is None else timeout)
+
+    def report(self, operation: str, timeout: Duration | None = None) -> "Context":
+        """Tells the hook of a public call, and returns the context for its with block."""
+        if self.nodes.hook is None:
+            return self if timeout is None else self.within(timeout)
+        context = Context(self.nodes, self.within(timeout).timeout, self.low_priority, self.call)
+        try:
+            call = Call(operation)
+            context._done = self.nodes.hook(call)
+            if call.traceparent:
+                context.call = Call(operation, call.traceparent.encode().decode(), (call.tracestate or "").encode().decode())
+        except Exception:
+            _log.exception("the hook on_call has failed before %s", operation)
+        return context
+
+    def __enter__(self) -> "Context":
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._done:
+            try:
+                self._done(None if isinstance(error, GeneratorExit) else error)
+            except Exception:
+                _log.exception("the hook on_call has failed at the end of a call")
+
+    def read(self, method: Method, request: Message, *, once: bool = False) -> Awaitable[Message]:
+        """Makes a call that is safe to repeat without an id."""
+        return self._send(method, request.SerializeToString(), None, once)
+
+    def write(self, method: Method, request: Message) -> Awaitable[Message]:
+        """Makes a call that takes effect at most once."""
+        return self.send(Write(method, request, self.low_priority))
+
+    def send(self, write: Write) -> Awaitable[Message]:
+        """Makes the first attempts of a write, or further ones."""
+        return self._send(write.method, write.payload, write, False)
+
+    async def clean_up(self, run: Callable[[], Coroutine[None, None, T]]) -> T:
+        """Runs a function that may be repeated. If the caller is cancelled or interrupted, it continues in the background."""
+        try:
+            return await run()
+        except (Exception, GeneratorExit):
+            raise
+        except BaseException:
+            await self.clean_up_behind(run)
+            raise
+
+    async def clean_up_behind(self, run: Callable[[], Coroutine[None, None, object]]) -> None:
+        """Waits only briefly. That is enough for the usual case in which the client is closed next."""
+
+        async def quietly() -> None:
+            with suppress(Exception):
+                await run()
+
+        await self.nodes.pool().start(quietly).outlast(CLEAN_UP_FOR)
+
+    async def _send(self, method: Method, payload: bytes, write: Write | None, once: bool) -> Message:
+        if len(payload) > _MAX_REQUEST_SIZE:  # a node would end the stream, and so fail the other calls too
+            raise InvalidError(f"the request has {len(payload)} bytes, but a value may have 1 MiB, and a batch 4 MiB")
+        nodes, deadline, limit, failures = self.nodes, time.monotonic() + self.timeout, FIRST_LIMIT, 0
+        low_priority = write.low_priority if write else self.low_priority
+        if write and nodes.starting:
+            await self._after_watches(write, deadline)
+        while True:
+            pool = nodes.pool()
+            address = nodes.directory.current
+            try:
+                authorization = nodes.security.authorization()
+            except Exception as error:
+                if write and write.maybe_done:  # the error of the token function must not hide that
+                    raise write.error(Failure(InvalidError, repr(error))) from error
+                raise
+            link = pool.open_link(address) or await pool.connect(address, authorization, deadline)
+            if isinstance(link, Failure):
+                failure = link
+            elif write and write.maybe_done and write.time_left() < limit:
+                failure = Failure(UnavailableError, "it is too old to be repeated: read its keys", final=True)
+            else:
+                request = Request(method, payload, min(deadline, time.monotonic() + limit), authorization, low_priority, self.call)
+                try:
+                    link.change(link.submit, request)
+                    if not await link.wait(request, request.deadline):
+                        link.change(link.time_out, request)
+                except BaseException:
+                    if write:
+                        write.maybe_done = True
+                    link.change(link.abandon, request)
+                    raise
+                if request.failure is None:
+                    return method.response.FromString(request.response)
+                failure = request.failure
+                if write and request.id and not failure.refused:
+                    write.maybe_done = True
+                if failure.kind is DeniedError and pool.drain_if_renewed(link):
+                    failure = replace(failure, final=False)
+            failure = pool.failed(address, failure)
+            failures += 1
+            if failure.final or once or time.monotonic() + (wait := pause(failures)) >= deadline:
+                raise write.error(failure) if write else failure.error()
+            if failure.needs_time:
+                limit = min(2 * limit, 60)
+            await pool.stop.wait(wait)
+
+    async def _after_watches(self, write: Write, deadline: float) -> None:
+        """Holds a write back until this client's earlier watches of its keys have begun, so that they deliver it."""
+        spans = written_spans(write.method, write.method.request.FromString(write.payload))
+        for follower in list(self.nodes.starting):
+            if any(not (span & follower.span).empty for span in spans) and not await follower.has_begun(deadline):
+                raise write.error(Failure(UnavailableError, "an earlier watch of these keys has not begun"))

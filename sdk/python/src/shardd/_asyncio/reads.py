@@ -1,79 +1,115 @@
 """Reads that may take several responses."""
 
-from collections.abc import AsyncGenerator
+import time
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 
 from .._errors import InvalidError
-from .._proto import GET, LATEST, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, ReadOptions
-from .._retry import FIRST_LIMIT, AbsentError
-from .._types import Data, Row, Span, to_bytes, to_int, to_row, to_time
-from .nodes import Nodes
+from .._proto import BEGIN, GET, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
+from .._retry import AbsentError
+from .._types import Data, Duration, Row, Span, to_bytes, to_int, to_row, to_staleness
+from .nodes import Context
 from .states import State
 
 _PAGE_ROWS = 1000
 
 
-async def get_alone(nodes: Nodes, key: bytes, timeout: float) -> Row | None:
+def read_options(at_follower: bool, stale: Duration | None, latest: bool = False) -> Message:
+    if not at_follower and stale is None and not latest:
+        return WITH_EXPIRY
+    return ReadOptions(with_expiry=True, at_follower=at_follower, max_staleness_ms=to_staleness(stale), latest=latest)
+
+
+async def get(context: Context, key: bytes, options: Message) -> Message | None:
     try:
-        found = await nodes.read(GET, GET.request(key=key, read=WITH_EXPIRY), timeout)
+        return await context.read(GET, GET.request(key=key, read=options))
     except AbsentError:
         return None
-    return Row(key, found.value, found.version, to_time(found.expires_unix_ms))
-
-
-async def get_together(nodes: Nodes, keys: list[bytes], timeout: float) -> list[Row | None]:
-    """Makes one attempt at independent gets, and leaves time for more. It may return only the first rows."""
-    request = MULTI_GET.request(keys=keys, read=LATEST, paged=True)
-    return _rows_in(await nodes.read(MULTI_GET, request, min(FIRST_LIMIT, timeout / 2), once=True), keys)
-
-
-def _rows_in(response: Message, keys: list[bytes]) -> list[Row | None]:
-    found = {row.key: row for row in map(to_row, response.rows)}
-    return [found.get(key) for key in keys[: response.answered]]
 
 
 class Reader:
-    """Reads one consistent snapshot. Without a token, the first response chooses it."""
+    """Reads one consistent snapshot, unless its options are stale or latest. Without begin, the first response chooses it."""
 
-    def __init__(self, nodes: Nodes, timeout: float, *, track: bool = False, latest: bool = False) -> None:
-        self._nodes, self._timeout = nodes, timeout
-        self._track, self._latest = track, latest
-        self.state = State()
+    def __init__(self, context: Context, options: Message) -> None:
+        self._options = options
+        self.state = State(context)
+        self.version = 0
         self.read_tokens: list[bytes] = []
+        self.in_flight: set[object] = set()
+        """The requests that have not returned."""
 
-    def end(self) -> None:
-        self._nodes.states.end(self.state)
+    async def begin(self, context: Context, span: Span, *, caller_renews: bool = True, version: int = 0) -> None:
+        request = BEGIN.request(start=span.nonempty().start, end=span.end, caller_renews=caller_renews, version=version)
+        response = await self._call(context, BEGIN, request)
+        self.state.keep(response.state_token, registered=not caller_renews)
+        if self.state.token == response.state_token:
+            self.version = response.version
 
-    def _options(self) -> Message:
-        return ReadOptions(state_token=self.state.token, track=self._track, with_expiry=not self._track, latest=self._latest)
+    async def _call(self, context: Context, method: Method, request: Message) -> Message:
+        self.in_flight.add(attempt := object())
+        try:
+            if self.state.due <= time.monotonic():
+                await self.state.renew()
+            return await context.read(method, request)
+        finally:
+            self.in_flight.remove(attempt)
 
-    def _note(self, response: Message) -> None:
+    async def _read(self, context: Context, method: Method, request: Message, further: bool) -> Message:
+        options = self._options
+        if further and not (self.state.token or options.latest or options.max_staleness_ms):
+            raise InvalidError(
+                "the nodes keep no state for the next page, so it would be of a later one: finalize the upgrade, or pass latest"
+            )
+        request.read.state_token = self.state.token
+        response = await self._call(context, method, request)
         if response.state_token and not self.state.token:
-            self._nodes.states.keep(self.state, response.state_token)
-        if self._track:
+            self.state.keep(response.state_token)
+        if options.track:
             self.read_tokens.append(response.read_token)
+        return response
 
-    async def get(self, keys: list[bytes]) -> list[Row | None]:
+    async def get(self, context: Context, keys: list[bytes]) -> list[Row | None]:
         rows: list[Row | None] = []
         while asked := keys[len(rows) : len(rows) + MAX_KEYS]:
-            request = MULTI_GET.request(keys=asked, read=self._options(), paged=True)
-            response = await self._nodes.read(MULTI_GET, request, self._timeout)
-            self._note(response)
-            rows += _rows_in(response, asked)
+            response = await self._read(
+                context, MULTI_GET, MULTI_GET.request(keys=asked, read=self._options, paged=True), bool(rows)
+            )
+            found = {row.key: row for row in map(to_row, response.rows)}
+            rows += [found.get(key) for key in asked[: response.answered]]
         return rows
 
-    async def scan(self, span: Span, limit: int | None, reverse: bool, keys_only: bool) -> AsyncGenerator[Row, None]:
+    async def scan(
+        self, context: Context, span: Span, limit: int | None, reverse: bool, keys_only: bool
+    ) -> AsyncGenerator[Row, None]:
+        state, further = self.state, False
         while not span.empty and limit != 0:
-            request = SCAN.request(start=span.start, end=span.end, reverse=reverse, keys_only=keys_only, read=self._options())
+            request = SCAN.request(start=span.start, end=span.end, reverse=reverse, keys_only=keys_only, read=self._options)
             request.limit = min(limit or _PAGE_ROWS, _PAGE_ROWS)
-            page = await self._nodes.read(SCAN, request, self._timeout)
-            self._note(page)
-            for row in page.rows:
-                yield to_row(row)
-            if not page.next:
-                return
-            span = Span(span.start, page.next) if reverse else Span(page.next, span.end)
+            page = await self._read(context, SCAN, request, further)
             if limit:
                 limit -= len(page.rows)
+            further = bool(page.next) and limit != 0
+            if further and self.version and not state.registered:  # the work on one row may take longer than a new state lasts
+                await state.renew()
+            for row in page.rows:
+                if state.due <= time.monotonic():
+                    await state.renew()
+                yield to_row(row)
+            if not further:
+                return
+            span = Span(span.start, page.next) if reverse else Span(page.next, span.end)
+
+
+def report_scan(context: Context, scan: Callable[[Context], AsyncGenerator[Row, None]]) -> AsyncGenerator[Row, None]:
+    """Reports a scan to the hook, from its first row to the end of the loop."""
+
+    async def reported() -> AsyncGenerator[Row, None]:
+        with context.report("scan") as inner:
+            async with aclosing(scan(inner)) as rows:
+                async for row in rows:
+                    yield row
+
+    return reported() if context.nodes.hook else scan(context)
 
 
 def scan_span(span: Span, after: Data | None, limit: int | None, reverse: bool) -> Span:

@@ -1,123 +1,265 @@
 """What the logic needs from asyncio. _blocking/runtime.py offers the same with threads."""
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+import os
+import socket
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import suppress
+from math import inf
+from typing import Any, cast
 
-import grpc
+from .._connection import BROKEN, Connection
+from .._http2 import Stream, Waiter
 
-from .._errors import ShardError
-from .._proto import MAX_KEYS, Message
-from .._types import Row
-
-channels = grpc.aio
-sleep = asyncio.sleep
-INTERRUPTIONS = (asyncio.CancelledError, grpc.aio.UsageError)
-"""What a call may raise if its channel is closed."""
+scope: Callable[[], Any] = asyncio.get_running_loop
+"""Returns what connections and tasks belong to."""
 
 
-async def headers_of(stub: Any, request: bytes, **options: object) -> dict[str, str]:
-    call = stub(request, **options)
-    await call
-    return dict(tuple(await call.initial_metadata()))
+def has_scope() -> bool:
+    return asyncio._get_running_loop() is not None
+
+
+def has_ended(scope: Any) -> bool:
+    return bool(scope.is_closed())
+
+
+def run_in(loop: Any, function: Callable[[], None]) -> None:
+    """Calls a function now, or soon in the loop's own thread."""
+    if loop.is_running() and loop is not asyncio._get_running_loop():
+        with suppress(RuntimeError):  # it has just been closed
+            loop.call_soon_threadsafe(function)
+    else:
+        function()
+
+
+def prime(generator: AsyncGenerator[Any, None]) -> None:
+    """Runs a generator to its first yield, before which it must not wait. From then on, closing it runs its cleanup."""
+    with suppress(StopIteration):
+        generator.asend(None).send(None)
+
+
+def at_end(function: Callable[[], Awaitable[None]]) -> Callable[[], None]:
+    """Calls a function when the loop ends, and returns one that revokes this.
+
+    asyncio has no such hook, but asyncio.run closes all generators after it has cancelled all tasks.
+    """
+    waiting = True
+
+    async def wait() -> AsyncGenerator[None, None]:
+        nonlocal waiting
+        try:
+            yield
+        except GeneratorExit:
+            waiting = False
+            await function()
+
+    def revoke() -> None:
+        if waiting:
+            with suppress(StopAsyncIteration):
+                prime(generator)
+
+    generator = wait()
+    prime(generator)
+    return revoke
+
+
+def wait_if_blocking(_flag: "Flag", _timeout: float) -> None:
+    """Does nothing, because a plain function must not block the loop."""
+
+
+async def let_others_run() -> None:
+    await asyncio.sleep(0)
+
+
+async def resolve(host: str, port: int) -> list[Any]:
+    try:
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+def _resume(future: asyncio.Future[None]) -> None:
+    if not future.done() and not future.get_loop().is_closed():
+        future.set_result(None)
 
 
 class Flag:
-    """An event that is set once."""
+    """An event that is set once. It belongs to no loop."""
 
     def __init__(self) -> None:
-        self._event = asyncio.Event()
-        self.set, self.is_set = self._event.set, self._event.is_set
+        self.is_set = False
+        self._futures: set[asyncio.Future[None]] = set()
+
+    def set(self) -> None:
+        self.is_set = True
+        for future in list(self._futures):
+            run_in(future.get_loop(), lambda future=future: _resume(future))  # type: ignore[misc]
 
     async def wait(self, timeout: float | None = None) -> bool:
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._event.wait(), timeout)
-        return self.is_set()
+        loop = asyncio.get_running_loop()
+        future = loop.create_future()
+        self._futures.add(future)
+        timer = None if timeout is None or timeout == inf else loop.call_later(timeout, _resume, future)
+        try:
+            if not self.is_set:
+                await future
+        finally:
+            self._futures.discard(future)
+            if timer:
+                timer.cancel()
+        return self.is_set
 
 
 class Task:
     """Runs a function in the background."""
 
-    def __init__(self, run: Callable[[], Coroutine[None, None, None]]) -> None:
-        self._task = asyncio.create_task(run())
+    def __init__(self, run: Callable[[], Coroutine[None, None, object]], on_done: Callable[["Task"], None]) -> None:
+        self.done = Flag()
+        self._run, self._on_done = run, on_done
 
-    async def join(self) -> None:
-        await asyncio.wait([self._task])
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="shardd")
+        self._task.add_done_callback(self._finish)
+        del self._run
+
+    def _finish(self, _: object) -> None:
+        self.done.set()
+        self._on_done(self)
+
+    def interrupt(self) -> None:
+        if not self._task.get_loop().is_closed():
+            self._task.cancel()
+
+    async def outlast(self, timeout: float) -> None:
+        """Waits for the task in a caller that is being cancelled, and may be cancelled again."""
+        until = time.monotonic() + timeout
+        while not self.done.is_set and time.monotonic() < until:
+            with suppress(asyncio.CancelledError):
+                await self.done.wait(until - time.monotonic())
 
 
-class Stream:
-    """The responses of a streaming call."""
+class Link(Connection, asyncio.Protocol):
+    """A connection on the running loop. The calls of one iteration leave as one message, and all waits share one timer."""
 
-    def __init__(self, call: Any) -> None:
-        self._call = call
-        self.cancel = call.cancel
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._loop = asyncio.get_running_loop()
+        self._socket: socket.socket | None = None
+        self._transport: asyncio.Transport | None = None
+        self._sleepers: dict[Waiter, tuple[asyncio.Future[None], float]] = {}
+        self._connecting = self._flush_due = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = inf
 
-    async def read(self, timeout: float) -> Message | None:
-        """Returns None if the stream has ended, or is silent for so long."""
+    async def connect(self, target: Any, deadline: float) -> None:
+        """Takes a result of resolve."""
+        self._socket = socket.socket(*target[:3])
+        self._socket.setblocking(False)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._connecting = True
         try:
-            response = await asyncio.wait_for(self._call.read(), timeout)
+            await asyncio.wait_for(self._loop.sock_connect(self._socket, target[4]), deadline - time.monotonic())
+            await self._loop.create_connection(lambda: self, sock=self._socket)
         except asyncio.TimeoutError:
-            return None
-        return None if response is grpc.aio.EOF else response
-
-
-_Joining = list[tuple[bytes, asyncio.Future[list[Row | None]]]]
-
-
-class Gets:
-    """Sends the gets of one iteration of the event loop as one MultiGet.
-
-    A shared call fails as a whole, even if only one key is denied or has no leader. So it gets a single attempt, after
-    which each get continues alone. Nothing is shared until those have ended, or the same key would delay others again.
-    """
-
-    def __init__(
-        self,
-        alone: Callable[[bytes, float], Awaitable[Row | None]],
-        together: Callable[[list[bytes], float], Awaitable[list[Row | None]]],
-    ) -> None:
-        self._alone, self._together = alone, together
-        self._joining: _Joining | None = None
-        self._timeout = 0.0
-        self._stragglers = 0
-
-    async def get(self, key: bytes, timeout: float) -> Row | None:
-        loop = asyncio.get_running_loop()
-        began, joining = loop.time(), self._joining
-        if self._stragglers or (joining is not None and timeout != self._timeout):
-            return await self._alone(key, timeout)
-        if joining is None or len(joining) + 1 == MAX_KEYS:
-            found = await self._lead(key, timeout)
-        else:
-            result = loop.create_future()
-            joining.append((key, result))
-            found = await result
-        if found:
-            return found[0]
-        self._stragglers += 1
-        try:
-            return await self._alone(key, timeout - (loop.time() - began))
+            raise TimeoutError("the node does not accept the connection") from None
         finally:
-            self._stragglers -= 1
+            self._connecting = False
+            if self.failure:
+                self._hang_up()
 
-    async def _lead(self, key: bytes, timeout: float) -> list[Row | None]:
-        """Makes the call for all gets that join. Each gets a list with its row, or an empty list if it must continue alone."""
-        others: _Joining = []
-        self._joining, self._timeout = others, timeout
-        rows: list[Row | None] = []
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
         try:
+            self.receive(data)
+        except BROKEN as error:
+            self.abort(self.broken(error))
+        except BaseException:
+            self.abort(self.unavailable("the connection was interrupted"))
+            raise
+        self._flush()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.abort(self.unavailable(error or "the connection was closed"))
+
+    def change(self, method: Callable[..., None], *arguments: object) -> None:
+        """Calls a method of the connection, and soon sends what results."""
+        method(*arguments)
+        if not self._flush_due and not self.failure and not self._loop.is_closed():
+            self._flush_due = True
+            self._loop.call_soon(self._flush)
+
+    def await_message(self, stream: Stream, deadline: float) -> Awaitable[bool]:
+        window_used = stream.window_used
+        self.expect(stream)
+        if stream.window_used != window_used:
+            self._flush()
+        return self.wait(stream, deadline)
+
+    def drop(self, stream: Stream) -> None:
+        """Ends a watch. A finalizer may call this."""
+        self.dropped.append(stream)
+        if not self.failure and self._pid == os.getpid():
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_due = False
+        try:
+            if self._transport and (data := self.outgoing()):
+                self._transport.write(data)
+        except BROKEN as error:
+            self.abort(self.broken(error))
+        except BaseException:
+            self.abort(self.unavailable("the connection was interrupted"))
+            raise
+
+    async def wait(self, waiter: Waiter, deadline: float) -> bool:
+        """Reports whether the waiter has become ready before the deadline."""
+        if not waiter.ready:
+            future = self._loop.create_future()
+            self._sleepers[waiter] = future, deadline
+            if deadline < self._timer_due:
+                self._set_timer(deadline)
             try:
-                await asyncio.sleep(0)
-            finally:
-                if self._joining is others:
-                    self._joining = None
-            if not others:
-                return [await self._alone(key, timeout)]
-            with contextlib.suppress(ShardError):
-                rows = await self._together([key, *(other for other, _ in others)], timeout)
-            return rows[:1]
-        finally:
-            for i, (_, result) in enumerate(others, 1):
-                if not result.done():
-                    result.set_result(rows[i : i + 1])
+                await future
+            except BaseException:
+                self._sleepers.pop(waiter, None)
+                raise
+        return waiter.ready
+
+    def _wake(self, waiter: Waiter) -> None:
+        if sleeper := self._sleepers.pop(waiter, None):
+            _resume(sleeper[0])
+
+    def _set_timer(self, due: float) -> None:
+        if self._timer:
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = None if due == inf else self._loop.call_later(max(due - time.monotonic(), 0.002), self._on_timer)
+
+    def _on_timer(self) -> None:
+        now = time.monotonic()
+        for waiter in [waiter for waiter, (_, deadline) in self._sleepers.items() if deadline <= now]:
+            self._wake(waiter)
+        self._set_timer(min((deadline for _, deadline in self._sleepers.values()), default=inf))
+
+    def _hang_up(self) -> None:
+        self._set_timer(inf)
+        if self._connecting and not self._loop.is_closed():  # the loop still polls the descriptor
+            return
+        if self._socket and self._transport:
+            with suppress(OSError):  # a child may have a copy of the socket
+                self._socket.shutdown(socket.SHUT_RDWR)
+        if self._transport and not self._loop.is_closed():
+            self._transport.abort()
+        elif self._socket:
+            self._socket.close()
+
+    def disown(self) -> None:
+        """Closes a child's copy of the socket. The transport stays untouched, because the parent's loop shares its selector."""
+        self.failure = self.refusal = self.unavailable("the connection belongs to the parent process")
+        if self._socket:
+            self._socket.close()

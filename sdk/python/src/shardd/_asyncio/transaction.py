@@ -1,19 +1,20 @@
 """Batches and transactions."""
 
 import inspect
+import os
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import TypeVar
 
-from .._errors import ConditionFailedError, ConflictError, HistoryLostError, InvalidError, LockLostError, ShardError
-from .._proto import BATCH, BEGIN, CLAIM, COMMIT, Message, Method
-from .._retry import FIRST_LIMIT
+from .._errors import ConditionFailedError, ConflictError, HistoryLostError, InvalidError, LockLostError, NotDoneError, ShardError
+from .._proto import BATCH, CLAIM, COMMIT, TRACKED, WITH_EXPIRY, Message, Method
+from .._retry import FIRST_LIMIT, Write
 from .._types import Committed, Data, Keys, Row, Span, span_of, to_keys
 from .._writes import Overlay, Writes
 from . import runtime
-from .nodes import Nodes
-from .reads import Reader, scan_span
+from .nodes import Context
+from .reads import Reader, report_scan, scan_span
 
 T = TypeVar("T")
 
@@ -22,15 +23,17 @@ _CLAIM_AFTER = 2
 
 
 class _Atomic(Writes):
-    """Steps that are committed once."""
+    """Steps that are committed once. A further commit has the outcome of the first, and settles that if it is unknown."""
 
     committed: Committed | None = None
     """The result of the commit, once it has succeeded."""
+    _ended = False
+    _write: Write | None = None
+    _refusal: NotDoneError | None = None
 
-    def __init__(self, nodes: Nodes, span: Span, timeout: float) -> None:
+    def __init__(self, context: Context, span: Span) -> None:
         super().__init__(span)
-        self._nodes, self._timeout = nodes, timeout
-        self._ended = False
+        self._context = context
 
     def _require_open(self) -> None:
         if self._ended:
@@ -40,15 +43,31 @@ class _Atomic(Writes):
         self._require_open()
         super()._add(step)
 
-    async def _commit(self, method: Method, **fields: object) -> Committed:
-        if not self._steps:
-            self.committed = Committed(0)
+    def _end(self) -> tuple[Method, Message]:
+        """Ends the collection of steps, and returns their request."""
+        raise NotImplementedError
+
+    async def _commit(self, context: Context) -> Committed:
+        if self.committed:
             return self.committed
+        if self._refusal:
+            raise self._refusal
         try:
-            result = committed(await self._nodes.write(method, method.request(steps=self._steps, **fields), self._timeout))
-        except ConditionFailedError as error:
-            if error.step in self._lock_steps:
-                raise LockLostError(f"the lock {self._steps[error.step].check.key!r} is no longer held") from None
+            if self._write:
+                self._write.maybe_done = True  # the first commit may still be in flight
+            else:
+                self._require_open()
+                method, request = self._end()
+                if not self._steps:
+                    self.committed = Committed(0)
+                    return self.committed
+                self._write = Write(method, request, context.low_priority)
+            result = committed(await context.send(self._write))
+        except NotDoneError as error:
+            if isinstance(error, ConditionFailedError) and error.step in self._lock_steps:
+                self._refusal = LockLostError(f"the lock {self._steps[error.step].check.key!r} is no longer held")
+                raise self._refusal from None
+            self._refusal = error
             raise
         for stamped, key in zip(self._stamped, result.stamped_keys, strict=True):
             stamped._key = key
@@ -64,10 +83,13 @@ class Batch(_Atomic):
     """Conditions and writes on keys of any shards. As a context manager, it commits unless the block raises."""
 
     async def commit(self) -> Committed:
-        """Applies all steps or none."""
-        self._require_open()
+        """Applies all steps or none. A second call has the outcome of the first."""
+        with self._context.report("batch") as context:
+            return await self._commit(context)
+
+    def _end(self) -> tuple[Method, Message]:
         self._ended = True
-        return await self._commit(BATCH)
+        return BATCH, BATCH.request(steps=self._steps)
 
     async def __aenter__(self) -> "Batch":
         return self
@@ -82,16 +104,18 @@ class Transaction(_Atomic):
     """Reads one consistent snapshot with its own writes on top, and buffers the writes until it commits.
 
     The snapshot is chosen on entering the with block, or else at the first read. As a context manager, it commits unless
-    the block raises. A read that fails also fails the commit. Reads may run concurrently.
+    the block raises. A read that fails also fails the commit. Reads may run concurrently, but must end before the commit.
     """
 
-    def __init__(self, nodes: Nodes, span: Span, timeout: float, *, writable: bool, caller_renews: bool = True) -> None:
-        super().__init__(nodes, span, timeout)
-        self._writable, self._caller_renews = writable, caller_renews
-        self._reader = Reader(nodes, timeout, track=writable)
+    _failure: NotDoneError | None = None
+    _claim = b""
+    _in_update = False
+
+    def __init__(self, context: Context, span: Span, *, writable: bool, caller_renews: bool = True, at: int = 0) -> None:
+        super().__init__(context, span)
+        self._writable, self._caller_renews, self._at = writable, caller_renews, at
+        self._reader = Reader(context, TRACKED if writable else WITH_EXPIRY)
         self._overlay = Overlay()
-        self._failure: ShardError | None = None
-        self._claim = b""
 
     def _add(self, step: Message) -> None:
         if not self._writable:
@@ -99,37 +123,54 @@ class Transaction(_Atomic):
         super()._add(step)
         self._overlay.add(step)
 
-    async def _begin(self) -> None:
+    async def _begin(self, context: Context) -> None:
         self._require_open()
         if not self._reader.state.token:
-            request = BEGIN.request(start=self._span.nonempty().start, end=self._span.end, caller_renews=self._caller_renews)
-            response = await self._nodes.read(BEGIN, request, self._timeout)
+            await self._reader.begin(context, self._span, caller_renews=self._caller_renews, version=self._at)
+            if self._ended:
+                self._reader.state.end()
             self._require_open()
-            self._nodes.states.keep(self._reader.state, response.state_token)
+
+    def _read_failed(self, error: BaseException) -> None:
+        if isinstance(error, NotDoneError):
+            self._failure = self._failure or error
+        elif self._writable and not isinstance(error, GeneratorExit):  # the writes that would have followed it are missing
+            self._failure = self._failure or InvalidError(f"a read of the transaction has ended with {error!r}")
+
+    async def read_version(self) -> int:
+        """Returns the version of the snapshot. While this transaction is open, any process may pass it to read or begin."""
+        if self._ended or not self._reader.version:
+            with self._context.report("begin") as context:
+                await self._begin(context)
+        return self._reader.version
 
     async def get(self, key: Data) -> bytes | None:
         """Returns the value of a key, or None if it is absent."""
-        row = await self.get_row(key)
+        row = (await self._get("get", [key]))[0]
         return row.value if row else None
 
     async def get_row(self, key: Data) -> Row | None:
         """Returns the row of a key, or None if it is absent."""
-        return (await self.get_rows([key]))[0]
+        return (await self._get("get", [key]))[0]
 
     async def get_rows(self, keys: Iterable[Data]) -> list[Row | None]:
         """Returns the rows of the keys in the same order, with None for each absent key."""
+        return await self._get("multi-get", keys)
+
+    async def _get(self, operation: str, keys: Iterable[Data]) -> list[Row | None]:
         wanted = to_keys(self._span, keys)
         overlay = self._overlay.of(wanted)  # writes during the read must not show in its result
         asked = [key for key in wanted if not overlay.hides(key)]
-        try:
-            await self._begin()
-            stored = dict(zip(asked, await self._reader.get(asked), strict=True))
-        except ShardError as error:
-            self._failure = self._failure or error
-            raise
+        with self._context.report(operation) as context:
+            try:
+                await self._begin(context)
+                stored = dict(zip(asked, await self._reader.get(context, asked), strict=True))
+            except BaseException as error:
+                self._read_failed(error)
+                raise
         return [overlay.row(key, stored.get(key)) for key in wanted]
 
-    async def scan(
+    def scan(
         self,
         keys: Keys | None = None,
         *,
@@ -142,11 +183,16 @@ class Transaction(_Atomic):
 
         The transaction depends on each page of 1,000 rows that was fetched, so pass a limit if the loop stops early.
         """
+        return report_scan(self._context, lambda context: self._scan(context, keys, after, limit, reverse, keys_only))
+
+    async def _scan(
+        self, context: Context, keys: Keys | None, after: Data | None, limit: int | None, reverse: bool, keys_only: bool
+    ) -> AsyncGenerator[Row, None]:
         span = scan_span(self._span if keys is None else self._span.require(span_of(keys)), after, limit, reverse)
         overlay, count = self._overlay.of(key for key in self._overlay.steps if key in span), 0
         if limit == 0:
             return
-        async for key, stored in self._merge(span, overlay, limit, reverse, keys_only):
+        async for key, stored in self._merge(context, span, overlay, limit, reverse, keys_only):
             if row := overlay.row(key, stored):
                 yield row._replace(value=b"") if keys_only else row
                 count += 1
@@ -155,71 +201,84 @@ class Transaction(_Atomic):
                 self._require_open()
 
     async def _merge(
-        self, span: Span, overlay: Overlay, limit: int | None, reverse: bool, keys_only: bool
+        self, context: Context, span: Span, overlay: Overlay, limit: int | None, reverse: bool, keys_only: bool
     ) -> AsyncGenerator[tuple[bytes, Row | None], None]:
         """Yields each key that is stored or that the transaction has written, with its stored row."""
         own = sorted(overlay.steps, reverse=not reverse)  # the next one is last
         limit = limit and limit + len(own)  # each may hide a stored row
         keys_only = keys_only and not own  # a counter needs its stored value
         try:
-            await self._begin()
+            await self._begin(context)
             for part in overlay.kept(span)[:: -1 if reverse else 1]:
-                async for row in self._reader.scan(part, limit, reverse, keys_only):
+                async for row in self._reader.scan(context, part, limit, reverse, keys_only):
                     while own and (own[-1] >= row.key if reverse else own[-1] <= row.key):
                         if (key := own.pop()) != row.key:
                             yield key, None
                     yield row.key, row
-        except ShardError as error:
-            self._failure = self._failure or error
+        except BaseException as error:
+            self._read_failed(error)
             raise
         for key in reversed(own):
             yield key, None
 
     async def commit(self) -> Committed:
-        """Applies the writes, or raises ConflictError if something that was read has changed. Without steps, it sends nothing."""
-        self._require_open()
+        """Applies the writes, or raises ConflictError if something that was read has changed. Without steps, it sends nothing.
+
+        A second call has the outcome of the first.
+        """
+        if self._in_update:
+            raise InvalidError("update commits its transaction: return from the function instead")
+        with self._context.report("commit") as context:
+            if self._writable:
+                await runtime.let_others_run()  # a task that nobody awaits may be about to read
+            return await self._commit(context)
+
+    def _end(self) -> tuple[Method, Message]:
         self.rollback()
         if self._failure:
             raise self._failure
-        claim = self._claim
-        if self._steps:
-            self._claim = b""  # the commit releases it
-        return await self._commit(COMMIT, read_tokens=self._reader.read_tokens, claim=claim)
+        if self._writable and self._reader.in_flight:
+            raise InvalidError("the transaction has ended during a read, so later writes would be missing: await each read")
+        return COMMIT, COMMIT.request(steps=self._steps, read_tokens=self._reader.read_tokens, claim=self._claim)
 
     def rollback(self) -> None:
         """Ends the transaction, and discards its writes. After commit, it does nothing."""
         self._ended = True
-        self._reader.end()
+        self._reader.state.end()
 
     async def __aenter__(self) -> "Transaction":
-        await self._begin()
+        await self.read_version()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None and not self._ended:
-            await self.commit()
-        self.rollback()
+        try:
+            if kind is None and not self._ended:
+                await self.commit()
+        finally:
+            self.rollback()
 
 
-async def update(nodes: Nodes, span: Span, timeout: float, function: Callable[[Transaction], Awaitable[T]]) -> T:
-    deadline, conflicts, caller_renews = time.monotonic() + timeout, 0, True
+async def update(context: Context, span: Span, function: Callable[[Transaction], Awaitable[T]]) -> T:
+    deadline, conflicts, caller_renews, pid = time.monotonic() + context.timeout, 0, True, os.getpid()
     claim: Message | None = None
     while True:
-        tx = Transaction(nodes, span, timeout, writable=True, caller_renews=caller_renews)
+        tx = Transaction(context, span, writable=True, caller_renews=caller_renews)
+        tx._in_update = True
         began = time.monotonic()
         try:
             if claim is None:
                 result = await function(tx)
             else:
-                tx._claim = (await nodes.read(CLAIM, claim, timeout)).claim
+                tx._claim = (await context.read(CLAIM, claim)).claim
                 began = time.monotonic()
-                result = await _run_claimed(nodes, tx, claim, deadline, function)
+                result = await _run_claimed(context, tx, claim, deadline, function)
             if inspect.iscoroutine(result):
                 result.close()
                 raise TypeError("the function has returned a coroutine, which would run after the commit")
             took = time.monotonic() - began
+            await runtime.let_others_run()  # a task that nobody awaits may be about to read
             try:
-                await tx.commit()
+                await tx._commit(context)
             except ConflictError:
                 conflicts += 1
                 if time.monotonic() >= deadline:
@@ -230,14 +289,22 @@ async def update(nodes: Nodes, span: Span, timeout: float, function: Callable[[T
                 return result
         except Exception:
             # A read has lost its snapshot, so whatever the function has made of that does not count.
-            if not isinstance(tx._failure, HistoryLostError) or time.monotonic() >= deadline:
+            if tx._write or not isinstance(tx._failure, HistoryLostError) or time.monotonic() >= deadline:
                 raise
             caller_renews = False  # the function may have kept the renewals from running
         finally:
             tx.rollback()
-            if tx._claim:
-                with suppress(ShardError):  # it runs out anyway
-                    await nodes.read(COMMIT, COMMIT.request(claim=tx._claim), FIRST_LIMIT, once=True)
+            commit_has_released = tx._write and (tx.committed or isinstance(tx._refusal, ConflictError))
+            if tx._claim and not commit_has_released and pid == os.getpid():
+                await _release(context.for_upkeep(FIRST_LIMIT), tx._claim)
+
+
+async def _release(context: Context, claim: bytes) -> None:
+    async def run() -> None:
+        with suppress(Exception):  # it runs out anyway
+            await context.read(COMMIT, COMMIT.request(claim=claim), once=True)
+
+    await context.clean_up(run)
 
 
 def _claim_of(tx: Transaction, took: float) -> Message:
@@ -246,21 +313,22 @@ def _claim_of(tx: Transaction, took: float) -> Message:
 
 
 async def _run_claimed(
-    nodes: Nodes, tx: Transaction, claim: Message, deadline: float, function: Callable[[Transaction], Awaitable[T]]
+    context: Context, tx: Transaction, claim: Message, deadline: float, function: Callable[[Transaction], Awaitable[T]]
 ) -> T:
     """Runs the function, and renews its claim meanwhile."""
-    stop = runtime.Flag()
+    stop, pool = runtime.Flag(), context.nodes.pool()
 
     async def renew() -> None:
         with suppress(ShardError):  # without the claim, the transaction may need another run
-            while not await stop.wait(claim.hold_ms / 2000) and time.monotonic() < deadline:
+            while not await stop.wait(claim.hold_ms / 2000) and time.monotonic() < deadline and not pool.closed:
                 renewal = CLAIM.request(claim=tx._claim)
                 renewal.MergeFrom(claim)
-                tx._claim = (await nodes.read(CLAIM, renewal, FIRST_LIMIT)).claim
+                tx._claim = (await context.for_upkeep(FIRST_LIMIT).read(CLAIM, renewal)).claim
 
-    task = nodes.start(stop, renew)
+    task = pool.start(renew, stop)
     try:
         return await function(tx)
     finally:
         stop.set()
-        await task.join()
+        if not pool.closed:
+            await task.done.wait()
