@@ -130,7 +130,7 @@ def test_a_result_counts_after_a_goaway():
     server.receive_data(client.outgoing())
     server.send_headers(1, [(":status", "200"), ("content-type", "application/grpc")])
     respond({3: wire.encode({1: b"cluster", 2: 1})})
-    early, late = (Request(GET, b"", 0, "", False, None) for _ in range(2))
+    early, late = (Request(GET, b"", 0, "", False, "") for _ in range(2))
     client.submit(early)
     server.receive_data(client.outgoing())
     client.receive(GoAwayFrame(last_stream_id=1).serialize())

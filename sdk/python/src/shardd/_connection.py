@@ -23,7 +23,6 @@ from ._errors import UnavailableError
 from ._http2 import Headers, Session, Stream, Waiter
 from ._proto import CALLS, Message, Method
 from ._retry import Failure
-from ._types import Call
 
 BROKEN = (OSError, H2Error, DecodeError, ValueError)
 """What a socket raises, or a connection whose peer does not follow the protocols."""
@@ -42,10 +41,10 @@ class Request(Waiter):
     parts: list[bytes] | None = None
 
     def __init__(
-        self, method: Method, payload: bytes, deadline: float, authorization: str, low_priority: bool, call: Call | None
+        self, method: Method, payload: bytes, deadline: float, authorization: str, low_priority: bool, traceparent: str
     ) -> None:
         self.method, self.payload, self.deadline = method, payload, deadline
-        self.authorization, self.low_priority, self.call = authorization, low_priority, call
+        self.authorization, self.low_priority, self.traceparent = authorization, low_priority, traceparent
 
 
 class Connection(Session):
@@ -201,8 +200,8 @@ class Connection(Session):
             call = add(id=request.id, method=request.method.number, request=request.payload, timeout_ms=timeout_ms)
             if request.low_priority:
                 call.low_priority = True
-            if request.call:
-                call.traceparent, call.tracestate = request.call.traceparent, request.call.tracestate
+            if request.traceparent:
+                call.traceparent = request.traceparent
             size += len(request.payload) + 16
         return message
 

@@ -115,12 +115,11 @@ class Stamped:
 
 @dataclass(slots=True)
 class Call:
-    """What the hook on_call learns about a call. It may set the W3C trace context, to which the nodes then add their spans."""
+    """What the hook on_call learns about a call. It may set the W3C traceparent, and the nodes then add their spans."""
 
     operation: str
     """Such as get, put, scan or update."""
     traceparent: str = ""
-    tracestate: str = ""
 
 
 Done = Callable[[BaseException | None], object]

@@ -114,14 +114,14 @@ if hasattr(os, "register_at_fork"):
 class Context:
     """Sends requests with one timeout, priority and trace context. As a context manager, it reports the end of a call."""
 
-    __slots__ = ("_done", "call", "low_priority", "nodes", "timeout")
+    __slots__ = ("_done", "low_priority", "nodes", "timeout", "traceparent")
 
-    def __init__(self, nodes: Nodes, timeout: float, low_priority: bool = False, call: Call | None = None) -> None:
-        self.nodes, self.timeout, self.low_priority, self.call = nodes, timeout, low_priority, call
+    def __init__(self, nodes: Nodes, timeout: float, low_priority: bool = False, traceparent: str = "") -> None:
+        self.nodes, self.timeout, self.low_priority, self.traceparent = nodes, timeout, low_priority, traceparent
         self._done: Done | None = None
 
     def within(self, timeout: Duration | None) -> "Context":
-        return self if timeout is None else Context(self.nodes, to_seconds(timeout), self.low_priority, self.call)
+        return self if timeout is None else Context(self.nodes, to_seconds(timeout), self.low_priority, self.traceparent)
 
     def for_upkeep(self, timeout: float | None = None) -> "Context":
         """Returns a context for renewals and releases. Others wait for those, so they never have low priority."""
@@ -131,12 +131,12 @@ class Context:
         """Tells the hook of a public call, and returns the context for its with block."""
         if self.nodes.hook is None:
             return self if timeout is None else self.within(timeout)
-        context = Context(self.nodes, self.within(timeout).timeout, self.low_priority, self.call)
+        context = Context(self.nodes, self.within(timeout).timeout, self.low_priority, self.traceparent)
         try:
             call = Call(operation)
             context._done = self.nodes.hook(call)
             if call.traceparent:
-                context.call = Call(operation, call.traceparent.encode().decode(), (call.tracestate or "").encode().decode())
+                context.traceparent = call.traceparent.encode().decode()  # so that a wrong value fails here
         except Exception:
             _log.exception("the hook on_call has failed before %s", operation)
         return context
@@ -204,7 +204,9 @@ class Context:
             elif write and write.maybe_done and write.time_left() < limit:
                 failure = Failure(UnavailableError, "it is too old to be repeated: read its keys", final=True)
             else:
-                request = Request(method, payload, min(deadline, time.monotonic() + limit), authorization, low_priority, self.call)
+                request = Request(
+                    method, payload, min(deadline, time.monotonic() + limit), authorization, low_priority, self.traceparent
+                )
                 try:
                     link.change(link.submit, request)
                     if not await link.wait(request, request.deadline):
