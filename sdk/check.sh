@@ -29,7 +29,7 @@ pytest --quiet --numprocesses 3 --dist worksteal -p no:cacheprovider --basetemp 
 
 # The oldest and the newest Python repeat the tests that depend on the interpreter. They have no grpcio.
 repeat_in() {
-  "$environments/$1/bin/python" -m pytest --quiet -p no:cacheprovider --basetemp "$work/$1" -k 'not node' \
+  "$environments/$1/bin/python" -m pytest --quiet -p no:cacheprovider --basetemp "$work/$1" -k 'not node and not blocks_the_loop' \
     tests/test_{keys,native,python_asyncio,python_forks,python_threads}.py tests/test_secure.py::test_a_token_may_change
 }
 mkdir "$work/lent"
