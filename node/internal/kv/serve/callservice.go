@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // CallsConfig says how the calls on the streams of CallService are served. All fields are required.
@@ -41,6 +42,8 @@ type CallService struct {
 	handlers map[pb.Call_Method]grpc.MethodHandler
 	clients  atomic.Int32
 	nodes    atomic.Pointer[liveNodes]
+	work     chan func()  // to a worker that waits; unbuffered
+	workers  atomic.Int32 // that wait for more work when they have finished
 }
 
 // liveNodes is an immutable list of nodes.
@@ -52,6 +55,7 @@ type liveNodes struct {
 // NewCallService returns the service. Its streams end as the Server stops.
 func (s *Server) NewCallService(cfg CallsConfig) *CallService {
 	c := &CallService{cfg: cfg, srv: s, kv: &kvService{s: s}, handlers: make(map[pb.Call_Method]grpc.MethodHandler)}
+	c.work = make(chan func())
 	c.nodes.Store(&liveNodes{replaced: make(chan struct{})})
 	for number, name := range pb.Call_Method_name {
 		name = strings.ReplaceAll(strings.TrimPrefix(name, "METHOD_"), "_", "")
@@ -78,6 +82,32 @@ func (c *CallService) SetLiveNodes(list []*pb.LiveNode) {
 
 func (c *CallService) describe(m *Member, nodes *liveNodes) *pb.ClusterNodes {
 	return &pb.ClusterNodes{ClusterId: m.Cluster.String(), NodeId: uint64(m.Node), Nodes: nodes.list, Clients: uint32(c.clients.Load())}
+}
+
+// run starts a call on a goroutine that has no other. As in gRPC, up to rpc.Workers of them stay until the Server stops, because a new
+// goroutine and its stack take about a seventh of the CPU time of a get. Only a stream that counts among Server.readers may call it.
+func (c *CallService) run(call func()) {
+	select {
+	case c.work <- call:
+		return
+	default:
+	}
+	stays := c.workers.Load() < rpc.Workers
+	if stays {
+		c.workers.Add(1)
+	}
+	c.srv.readers.Go(func() {
+		ctxutil.GrowStack()
+		call()
+		for call = nil; stays; {
+			select {
+			case next := <-c.work:
+				next()
+			case <-c.srv.refuse:
+				return
+			}
+		}
+	})
 }
 
 // intercept passes a call through the interceptors.

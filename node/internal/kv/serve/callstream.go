@@ -35,7 +35,7 @@ const (
 
 // callStream serves one stream of CallService.
 //
-//	reader   request message -> a goroutine for each call -> the interceptors and the handler of the unary RPC -> finish
+//	reader   request message -> a worker for each call -> the interceptors and the handler of the unary RPC -> finish
 //	writer   finished calls -> response messages; it runs in the gRPC handler, because only its return ends the stream
 //
 // The stream decides nothing about a call. It only does what HTTP/2 and gRPC do for unary calls: it gives each call a context,
@@ -77,7 +77,7 @@ type streamCall struct {
 	cancel    context.CancelFunc
 	cancelled bool // by the client; guarded by callStream.mu
 
-	// The call's goroutine sets these before finish. Afterwards callStream.mu guards them.
+	// The call's worker sets these before finish. Afterwards callStream.mu guards them.
 	result  pb.CallResult // its Response is what is left to send
 	backlog int64
 	release func() // frees the response in the answerBudget; nil if it does not count there
@@ -222,13 +222,12 @@ func (st *callStream) begin(call *pb.Call, arrived time.Time, refusal *streamCal
 		st.finish(c)
 		return nil
 	}
-	go func() {
-		ctxutil.GrowStack()
+	st.run(func() {
 		if err := c.respond(st.invoke(ctx, call)); err != nil {
 			c.fail(err)
 		}
 		st.finish(c)
-	}()
+	})
 	return nil
 }
 

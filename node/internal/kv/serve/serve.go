@@ -140,7 +140,7 @@ type Server struct {
 	scans    *scanqueue.Queue
 }
 
-// New returns a Server. It has no goroutines while there are no requests.
+// New returns a Server. It has no goroutines before the first request.
 func New(cfg Config) *Server {
 	if cfg.NoAdmission {
 		cfg.Governor = nil

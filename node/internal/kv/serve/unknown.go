@@ -17,6 +17,9 @@ func checkFields(method string, req any) error {
 	if !ok || !strings.HasPrefix(method[1:], pb.KVService_ServiceDesc.ServiceName) {
 		return nil
 	}
+	if get, ok := req.(*pb.GetRequest); ok && get.Read == nil && len(get.ProtoReflect().GetUnknown()) == 0 {
+		return nil // walking the fields would take a twentieth of the time of a get
+	}
 	return checkMessage(m.ProtoReflect())
 }
 
