@@ -14,6 +14,8 @@ type choice struct {
 	floor   int // all later writes of the keys get higher versions
 	visible int // the lowest that the nodes have reported, if all have responded
 	due     int // the lowest clock
+
+	shareable bool // the version follows the clocks
 }
 
 func (c *client) newChoice(keys keySet) *choice {
@@ -31,7 +33,7 @@ type nodeTimes struct {
 func (c *choice) askNodes(version int) nodeTimes {
 	w := c.w
 	t := nodeTimes{floor: math.MaxInt, visible: math.MaxInt, clock: math.MaxInt}
-	c.nodes, c.leaders = map[*node]int{}, nil
+	c.nodes = map[*node]int{}
 	for _, i := range w.rng.Perm(len(w.nodes)) {
 		c.sleep(w.upTo(w.oneOf(2, 2, 15)))
 		if w.fault(8) {
@@ -95,18 +97,32 @@ func (c *choice) fromProbes(wholeNodes bool) bool {
 			return false
 		}
 		l := w.shardOf(piece.first()).leader
-		floor := max(stamp, l.node.clock(w)-1)
-		if w.has(t24Clock) {
-			l.floor = max(l.floor, floor)
+		floor := stamp
+		if c.shareable {
+			floor = max(floor, l.clockFloor())
 		}
 		if wholeNodes {
 			stamp = max(stamp, l.node.timestamp)
 		}
 		c.version, c.floor, c.due = max(c.version, stamp), min(c.floor, floor), min(c.due, l.node.clock(w))
-		c.leaders, rest = append(c.leaders, l), rest&^piece
+		rest &^= piece
 	}
 	w.seen["version from probes"]++
 	return true
+}
+
+// clockFloor returns a version just behind the clock, above which this leader and all later ones write. It is 0 without a ceiling.
+func (l *leader) clockFloor() int {
+	w := l.w
+	now := l.node.clock(w)
+	l.node.askForCeilings(w, now)
+	if !l.outlasts(now) && w.has(t24Ceiling) {
+		return 0
+	}
+	if w.has(t24Clock) {
+		l.floor = max(l.floor, now-1)
+	}
+	return now - 1
 }
 
 // find takes the version from the leader of one shard, from the nodes, or else from probes. It reports whether that has succeeded.
@@ -160,6 +176,7 @@ func (o *oracle) checkState(version int, keys keySet, acknowledged [maxKeys]int,
 func (c *client) readWithToken() {
 	w, r := c.w, c.newRun()
 	acknowledged, choice := w.oracle.acknowledged, c.newChoice(r.keys)
+	choice.shareable = true
 	if !choice.find() {
 		return
 	}
@@ -175,6 +192,7 @@ func (c *client) readWithToken() {
 func (c *client) commitWithoutWrites() {
 	w, r := c.w, c.newRun()
 	acknowledged, choice := w.oracle.acknowledged, c.newChoice(r.keys)
+	choice.shareable = true
 	if !choice.fromNodes() && !choice.fromProbes(true) {
 		return
 	}

@@ -32,7 +32,6 @@
 //
 //   - A node that the reader has given up, or that has restarted since its response, leads a shard when the reader responds.
 //   - Two of the three nodes were given up or have restarted.
-//   - The reader has asked only leaders, and one of them has been deposed.
 //
 // The model leaves out raft and leases (see package leasemodel): a lease check is always right, a split or a freeze takes
 // one step, and a timestamp knows the highest version of an entry. Followers serve no reads (C6). Rows do not expire (E1), and

@@ -41,9 +41,8 @@ type promise struct {
 	keys    keySet
 	version int
 
-	// It rests on the memory of these. If there are none, its version is logged.
-	nodes   map[*node]int // the incarnation in which each has responded
-	leaders []*leader
+	// nodes has the incarnation in which each has responded. It is nil if the version is logged or below a ceiling.
+	nodes map[*node]int
 
 	void bool // a node without the floor was leading when the promise was made
 }
@@ -66,8 +65,7 @@ func (p *promise) hasLapsed(w *world) bool {
 			lacking++
 		}
 	}
-	isDeposed := func(l *leader) bool { return !l.hasLease() }
-	return p.void || lacking > len(w.nodes)/2 || slices.ContainsFunc(p.leaders, isDeposed)
+	return p.void || lacking > len(w.nodes)/2
 }
 
 // responded notes the first response of a reader.

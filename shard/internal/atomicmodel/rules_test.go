@@ -107,6 +107,7 @@ const (
 	t23Young     rule = "T23Young"     // a Commit checks the rows that were not visible
 	t24Own       rule = "T24Own"       // a node raises its floor to the timestamp that it reports
 	t24Clock     rule = "T24Clock"     // a probed leader raises its floor to the time that it reports
+	t24Ceiling   rule = "T24Ceiling"   // it reports that floor only if a ceiling covers it
 	t24Round     rule = "T24Round"     // a further round raises the floors that are below the version
 	t24Votes     rule = "T24Votes"     // votes carry the floors of nodes
 	t25Floor     rule = "T25Floor"     // a node raises its floor to the version that comes with a write
@@ -250,6 +251,7 @@ var removals = []struct {
 	{t23Young, "wrong Commit", orderSeeds},
 	{t24Own, "late write in a state", orderSeeds},
 	{t24Clock, "late write in a state", orderSeeds},
+	{t24Ceiling, "late write in a state", orderSeeds},
 	{t24Round, "late write in a state", orderSeeds},
 	{t24Votes, "late write in a state", orderSeeds},
 	{t25Floor, "writes out of order", orderSeeds},
