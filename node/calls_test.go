@@ -27,6 +27,7 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/test/pkitest"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 )
 
