@@ -296,7 +296,7 @@ func TestASilentNodeHardlyDelaysBegin(t *testing.T) {
 				t.Errorf("version %d lacks the write at %d", tx.ReadVersion(), acknowledged)
 			}
 		}
-		if took := time.Since(began); took > 100*time.Millisecond {
+		if took := time.Since(began); took > clock.Precision+50*time.Millisecond { // the first waits until the silent node's clock has passed its version
 			t.Errorf("ten calls took %s", took)
 		}
 	})

@@ -211,6 +211,9 @@ func (n *fakeNode) answer(frame []byte) []byte {
 			return out
 		}
 		frame = rest
+		if op.Code == wire.OpSeen {
+			continue
+		}
 		n.ops.Add(1)
 		if n.mute.Load() {
 			n.muted <- struct{}{}

@@ -184,15 +184,16 @@ func TestAllReadersTreatExpiryAlike(t *testing.T) {
 		for _, key := range []string{"a1", "a2", "a3", "z"} {
 			succeeds(db.All().Put(ctx, []byte(key), nil))(t)
 		}
+		removedRows := func() float64 { return testutil.Sum(t, c.Nodes()[1].Metrics(), "shardd_expired_rows_total") }
 		// The sweeper pauses after its pass for the first row, so the second is still stored when it has expired.
 		expire := func(ago time.Duration) {
 			time.Sleep(10 * time.Second)
 			succeeds(db.All().PutWith(ctx, []byte("session/first"), nil, client.TTL(time.Second)))(t)
 			time.Sleep(time.Second + 10*time.Millisecond)
-			removed := clusterSum(t, c, "shardd_expired_rows_total")
+			removed := removedRows()
 			succeeds(db.All().PutWith(ctx, []byte("session"), nil, client.ExpireAt(time.Now().Add(10*time.Millisecond-ago))))(t)
 			time.Sleep(20 * time.Millisecond)
-			if clusterSum(t, c, "shardd_expired_rows_total") != removed {
+			if removedRows() != removed {
 				t.Fatal("the sweeper has removed the row")
 			}
 		}

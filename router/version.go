@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -35,6 +34,8 @@ const (
 	patience = time.Second
 	// silenceGrace is the least wait for the last nodes, or in Responding for a shard, after the last response of another.
 	silenceGrace = 50 * time.Millisecond
+	// precision is by how much clocks may differ and still agree. The client does not link clock.Precision.
+	precision = 100 * time.Millisecond
 	// waitPerProbe is how long a choice waits for late nodes to save one probe. Otherwise a short delay could cause thousands.
 	waitPerProbe = time.Millisecond
 	// exactProbes is how often the choice of an exact State looks for an instant without locks.
@@ -147,7 +148,7 @@ func (c *choice) raiseFloors(ctx context.Context) nodeTimes {
 	op := wire.Renewal{Reader: rand.Uint64() | 1, Version: c.Version, End: true}.Op() // it keeps no history
 	op.Issuer = c.Issuer
 	ahead := wire.TimeOf(max(c.Version, c.Due)).Sub(wire.TimeOf(c.Due))
-	return c.askNodes(ctx, op, max(min(ahead+clock.Precision, patience)-time.Since(c.began), silenceGrace))
+	return c.askNodes(ctx, op, max(min(ahead+precision, patience)-time.Since(c.began), silenceGrace))
 }
 
 func (c *choice) nodesToAsk(ctx context.Context) []base.StoreID {
@@ -285,7 +286,7 @@ func (r *Router) askTime(ctx context.Context, node base.StoreID, op wire.Op, don
 func (c *choice) findEarlier(ctx context.Context) {
 	c.Version = max(c.Version, 1)
 	visible := c.visible
-	if visible != 0 && wire.TimeOf(c.Version).Sub(wire.TimeOf(c.Due)) > clock.Precision {
+	if visible != 0 && wire.TimeOf(c.Version).Sub(wire.TimeOf(c.Due)) > precision {
 		visible = c.raiseFloors(ctx).Visible
 	}
 	if visible == 0 {

@@ -73,7 +73,7 @@ func testLeavesTheDisk(t *testing.T, bestEffort bool) {
 		var limit uint64
 		for i := range uint64(100) {
 			if i == 8 {
-				limit = 5 * s.engine.KeptBytes()
+				limit = 3 * s.engine.KeptBytes()
 				s.mu.Lock()
 				s.cfg.DiskLimit = limit
 				s.mu.Unlock()

@@ -368,23 +368,8 @@ func (l *Log) Begin(choose func() uint64) (version uint64) {
 	return version
 }
 
-// Keep keeps what Rows needs for a version for at least d, as far as memory and disk allow. It cannot bring back
-// rows that are lost already.
-func (l *Log) Keep(version uint64, d time.Duration) {
-	l.mu.Lock()
-	defer l.unlock()
-	if l.mu.closed {
-		return
-	}
-	until := l.now() + d
-	l.mu.keptUntil = max(l.mu.keptUntil, until)
-	l.prepareForReaderLocked()
-	if b := l.attachLocked(version, anyBase); b != nil {
-		b.until = max(b.until, until)
-	}
-}
-
-// Renew is Keep for a reader that has a name, and that can thus be listed and ended.
+// Renew keeps what Rows needs for the version of a reader, as far as memory and disk allow. It cannot bring back rows that are lost
+// already. The reader has a name, and can thus be listed and ended.
 func (l *Log) Renew(renewal wire.Renewal) {
 	l.mu.Lock()
 	defer l.unlock()

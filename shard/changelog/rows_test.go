@@ -500,3 +500,18 @@ func BenchmarkRemovedInAQueue(b *testing.B) {
 		r.Removed(span)
 	}
 }
+
+// Keep is Renew for a time, and without a name.
+func (l *Log) Keep(version uint64, d time.Duration) {
+	l.mu.Lock()
+	defer l.unlock()
+	if l.mu.closed {
+		return
+	}
+	until := l.now() + d
+	l.mu.keptUntil = max(l.mu.keptUntil, until)
+	l.prepareForReaderLocked()
+	if b := l.attachLocked(version, anyBase); b != nil {
+		b.until = max(b.until, until)
+	}
+}
