@@ -76,8 +76,8 @@ function versionIn(options: VersionOptions | undefined): bigint | undefined {
 }
 
 /** Refuses undefined too, because the transaction would then read the present. */
-function stateIn(options: BeginOptions | undefined): Pick<Kind, "version" | "register"> {
-  if (!options || !("at" in options)) return {};
+function stateIn(nodes: Nodes, options: BeginOptions | undefined): Pick<Kind, "version" | "register"> {
+  if (!options || !("at" in options)) return { register: nodes.registrations.take() };
   const version = toVersion(options.at);
   if (version === 0n) throw new InvalidError("the version is 0: pass the readVersion of another transaction");
   return { version, register: true }; // the other transaction may end at once
@@ -259,7 +259,7 @@ export class Range extends Keys {
   /** Starts a transaction that is not retried. End it with commit or rollback. The options apply to each of its requests. */
   async begin(options?: BeginOptions & CallOptions): Promise<Transaction> {
     const limits = this.#limits(options, BEGIN_OPTIONS);
-    const tx = new Transaction(this.nodes, this.span, limits, { writable: true, managed: false, ...stateIn(options) });
+    const tx = new Transaction(this.nodes, this.span, limits, { writable: true, managed: false, ...stateIn(this.nodes, options) });
     await this.nodes.hook.around("begin", limits, (traced) => tx.begin(traced));
     return tx;
   }
@@ -267,7 +267,7 @@ export class Range extends Keys {
   /** Runs a function once in a transaction that only reads. It may read any amount, never conflicts, and makes no writer wait. */
   async read<T>(run: Run<T>, options?: BeginOptions & CallOptions): Promise<T> {
     const limits = this.#limits(options, BEGIN_OPTIONS);
-    const kind = { writable: false, managed: true, ...stateIn(options) };
+    const kind = { writable: false, managed: true, ...stateIn(this.nodes, options) };
     return await this.nodes.hook.around("read", limits, async (traced) => {
       using tx = new Transaction(this.nodes, this.span, traced, kind);
       await tx.begin(traced);

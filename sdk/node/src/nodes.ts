@@ -9,6 +9,7 @@ import { ClosedError, DeniedError, InvalidError, ShardError, UnavailableError } 
 import { Call_Method } from "./gen/calls_pb.js";
 import { KVService } from "./gen/kv_pb.js";
 import { Hook, type OnCall } from "./hook.js";
+import { Registrations } from "./registrations.js";
 import { Code, Failure, FIRST_LIMIT_MS, pause, Write } from "./retry.js";
 import { sleep, within } from "./signals.js";
 import { StartingWatches, type WriteRequest } from "./starting.js";
@@ -50,6 +51,7 @@ export function encode<I extends DescMessage>(schema: I, request: MessageInitSha
 export class Nodes {
   readonly timeoutMs: number;
   readonly hook: Hook;
+  readonly registrations = new Registrations();
   readonly starting = new StartingWatches();
   readonly #endpoints: Endpoints;
   readonly #closing = new AbortController();

@@ -60,7 +60,7 @@ function rowsIn(response: MultiGetResponse, keys: Buffer[]): (Row | undefined)[]
 /**
  * Reads one consistent snapshot. Without begin, the first response chooses it.
  *
- * Most readers end within milliseconds, so the nodes register none at first. They keep the history of the last three seconds
+ * Most readers end within milliseconds, so the nodes need not register them at first. They keep the history of the last three seconds
  * anyway. A reader that lasts longer is renewed, which keeps it for a minute, and released when it ends.
  *
  * A timer renews an idle reader. But no timer runs while a loop does synchronous work on rows that have already arrived, even
@@ -172,12 +172,9 @@ export class Reader {
     for (let first = true; !span.empty && limit > 0; first = false) {
       if (!first) this.#requireToken();
       const request = { ...span.bounds(), limit: Math.min(limit, PAGE_ROWS), reverse, keysOnly, read: this.#options() };
-      const begun = this.#token.length > 0;
       const page = await this.nodes.read(kv.scan, request, limits);
       this.#note(page);
       limit -= page.rows.length;
-      // The work on one row may take longer than the nodes keep a snapshot that they have not registered.
-      if (begun && !this.#registered && page.next.length > 0 && limit > 0) await this.#renew();
       for (const row of page.rows) {
         const renewal = this.renewIfDue();
         if (renewal) await renewal;
