@@ -23,11 +23,11 @@ def program(name):
     return str(Path(os.environ["SDK_BIN"]) / name)
 
 
-def until(condition, what):
-    deadline = time.monotonic() + PATIENCE
+def until(condition, what, seconds=PATIENCE, every=0.02):
+    deadline = time.monotonic() + seconds
     while not (result := condition()):
         assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.02)
+        time.sleep(every)
     return result
 
 
@@ -62,7 +62,15 @@ class Cluster:
         self.wait_healthy()
         return self
 
-    def start(self, node):
+    def add(self):
+        member = self.addresses[0]
+        for addresses in (self.addresses, self._http):
+            addresses += free_addresses(1)
+        self.start(len(self.addresses) - 1, f"--join={member}")
+        until(lambda: self.addresses[-1] in self.ctl("nodes", "list"), "the node to join")
+        self.wait_healthy()
+
+    def start(self, node, *flags):
         command = [
             program("shardd"),
             "start",
@@ -70,7 +78,7 @@ class Cluster:
             f"--listen={self.addresses[node]}",
             f"--http={self._http[node]}",
         ]
-        command += ["--balance=false", *self._memory_flags, *self.node_flags]
+        command += ["--balance=false", *self._memory_flags, *self.node_flags, *flags]
         with open(self.directory / f"n{node}.log", "a") as log:
             self._processes[node] = subprocess.Popen(command, cwd=self.directory, env={}, stdout=log, stderr=log)
 
@@ -121,8 +129,9 @@ class Proxy:
     """Forwards connections to a node. While it is deaf, requests arrive but responses are lost."""
 
     def __init__(self, target):
-        self.deaf = False
-        self._target = tuple(target.split(":"))
+        self.deaf, self.target = False, target
+        self.sent = []
+        """The bytes that the client has sent on each connection."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._sockets = []
@@ -132,6 +141,9 @@ class Proxy:
         return self
 
     def __exit__(self, *_):
+        self.close()
+
+    def close(self):
         self._sockets.append(self._listener)
         self.heal()
 
@@ -147,15 +159,22 @@ class Proxy:
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
-                node = socket.create_connection(self._target)
+                try:
+                    node = socket.create_connection(tuple(self.target.split(":")))
+                except ConnectionRefusedError:
+                    client.close()
+                    continue
                 self._sockets += [client, node]
-                threading.Thread(target=self._copy, args=(client, node, False), daemon=True).start()
-                threading.Thread(target=self._copy, args=(node, client, True), daemon=True).start()
+                self.sent.append(sent := bytearray())
+                threading.Thread(target=self._copy, args=(client, node, sent), daemon=True).start()
+                threading.Thread(target=self._copy, args=(node, client, None), daemon=True).start()
 
-    def _copy(self, source, sink, responses):
+    def _copy(self, source, sink, sent):
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
-                if responses and self.deaf:
+                if sent is not None:
+                    sent += data
+                elif self.deaf:
                     break
                 sink.sendall(data)
             while data and source.recv(1 << 16):

@@ -17,14 +17,17 @@ from forms import Asyncio, Blocking, Node
 
 
 def pytest_collection_modifyitems(items):
-    """Starts the longest test first, so that the other processes run the rest meanwhile."""
-    items.sort(key=lambda item: "bank" not in item.name)
+    """Starts the longest tests first, so that the other processes run the rest meanwhile."""
+    items.sort(key=lambda item: not any(word in item.name for word in ("bank", "spread")))
 
 
 @pytest.fixture(scope="session")
 def project():
-    """A directory of this process, in which Node.js finds the package."""
-    return Path(tempfile.mkdtemp(dir=os.environ["SDK_PROJECT"]))
+    """A directory of this process, in which Node.js finds the package, and OpenTelemetry for the manual."""
+    directory = Path(tempfile.mkdtemp(dir=os.environ["SDK_PROJECT"]))
+    (directory / "node_modules").mkdir()
+    (directory / "node_modules/@opentelemetry").symlink_to(Path(__file__).parent.parent / "node/node_modules/@opentelemetry")
+    return directory
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,23 @@
 import { createInterface } from "node:readline";
 import * as shardd from "shardd";
 
-const objects = [shardd];
+/** See forms.py. The hook must be synchronous, so it cannot be a function of Python. */
+class Recorder {
+  ended = [];
+
+  constructor(traceparent) {
+    this.traceparent = traceparent;
+  }
+
+  hook() {
+    return (call) => {
+      call.traceparent = this.traceparent;
+      return (error) => this.ended.push(error ? `${call.operation} ${error.name}` : call.operation);
+    };
+  }
+}
+
+const objects = [{ ...shardd, recorder: (traceparent) => new Recorder(traceparent) }];
 const callbacks = new Map();
 let nextId = 0;
 
@@ -28,6 +44,7 @@ function methodsOf(object) {
 
 function encode(value) {
   if (typeof value === "bigint") return { bigint: String(value) };
+  if (typeof value === "function") return { handle: objects.push(value) - 1, methods: [] };
   if (typeof value !== "object" || value === null) return value ?? null;
   if (Array.isArray(value)) return value.map(encode);
   if (Buffer.isBuffer(value)) return { bytes: value.toString("hex") };

@@ -18,15 +18,31 @@ import shardd
 from cluster import PATIENCE
 
 
+class Recorder:
+    """Notes the calls that have ended, and gives each a trace context. driver.mjs has its twin."""
+
+    def __init__(self, traceparent):
+        self._traceparent, self.ended = traceparent, []
+
+    def hook(self):
+        return self
+
+    def __call__(self, call):
+        call.traceparent = self._traceparent
+        return lambda error: self.ended.append(f"{call.operation} {type(error).__name__}" if error else call.operation)
+
+
 class Blocking:
+    recorder = Recorder
+
     def connect(self, *arguments, **options):
         return shardd.connect(*arguments, **options)
 
-    def begin(self, keys):
-        return keys.begin().__enter__()
+    def begin(self, keys, **options):
+        return keys.begin(**options).__enter__()
 
-    def read(self, keys, function):
-        with keys.read() as tx:
+    def read(self, keys, function, **options):
+        with keys.read(**options) as tx:
             return function(tx)
 
     def lock(self, keys, key, **options):
@@ -114,11 +130,14 @@ class Node:
     def connect(self, *arguments, **options):
         return self.call(0, "connect", arguments, options)
 
-    def begin(self, keys):
-        return keys.begin()
+    def recorder(self, traceparent):
+        return self.call(0, "recorder", [traceparent])
 
-    def read(self, keys, function):
-        return keys.read(function)
+    def begin(self, keys, **options):
+        return keys.begin(**options)
+
+    def read(self, keys, function, **options):
+        return keys.read(function, **options)
 
     def lock(self, keys, key, **options):
         return keys.lock(key, **options)
@@ -142,7 +161,7 @@ class Node:
         return self._decode(response["result"])
 
     def _option(self, name, value):
-        if name in ("ttl", "timeout", "wait"):
+        if name in ("ttl", "timeout", "wait", "stale"):
             return name + "Ms", 1000 * value
         return camel(name), value if name == "limit" else self._encode(value)
 

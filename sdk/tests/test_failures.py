@@ -19,7 +19,7 @@ def proxy(cluster):
 @pytest.fixture
 def behind(form, proxy, other):
     """A connected client whose only endpoint is the proxy."""
-    with contextlib.closing(form.connect(proxy.address, timeout=PATIENCE)) as client:
+    with contextlib.closing(form.connect(proxy.address, timeout=PATIENCE, discover=False)) as client:
         client.get("k/a")
         yield client
 
@@ -62,7 +62,7 @@ def test_a_connection_that_is_dead_without_notice_is_replaced(forms, proxy):
             return db.get("absent", timeout=0.3) is None
 
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(contextlib.closing(form.connect(proxy.address))) for form in forms.values()]
+        clients = [stack.enter_context(contextlib.closing(form.connect(proxy.address, discover=False))) for form in forms.values()]
         until(lambda: all(map(responds, clients)), "the connections")
         proxy.deaf = True
         assert not any(map(responds, clients))
@@ -78,7 +78,8 @@ def test_a_write_that_reaches_no_node_is_not_done(form):
 
 def test_a_client_does_not_fail_over_to_another_cluster(form, proxy, tmp_path):
     with Cluster(tmp_path, 1) as stranger:
-        with contextlib.closing(form.connect([proxy.address, *stranger.addresses], timeout=PATIENCE)) as db:
+        endpoints = [proxy.address, *stranger.addresses]
+        with contextlib.closing(form.connect(endpoints, timeout=PATIENCE, discover=False)) as db:
             db.get("k/a")
             stranger.create()
             proxy.deaf = True
@@ -207,6 +208,6 @@ def test_the_bank_and_all_loops_survive_kills_and_pauses(forms, cluster, other, 
             workload.tail()
             assert workload.tailed == workload.logged
             assert workload.lock.held
-            workload.lock.release()
+            assert workload.lock.release()
             workload.events.close()
     assert sum(int(row.value) for row in other.get_rows(ACCOUNTS)) == TOTAL

@@ -33,6 +33,13 @@ def test_text_is_utf8_and_bytes_stay_bytes(db, other):
     assert db.get("empty") is None
 
 
+def test_the_longest_key_may_be_absent_or_fail_a_condition(db):
+    key = b"\xff" * 4096
+    assert (db.get(key), db.get_rows([key]), db.update(lambda tx: tx.get(key))) == (None, [None], None)
+    with pytest.raises(shardd.ConditionFailedError):
+        db.touch(key, 1)
+
+
 def test_mistakes_are_refused_and_write_nothing(db, other):
     other.put("k/a", "kept")
     for mistake in (
@@ -46,6 +53,9 @@ def test_mistakes_are_refused_and_write_nothing(db, other):
         lambda: db.delete_all("k/b"),
         lambda: db.get_rows("k/a"),
         lambda: db.put("k/a", "x", if_version=False),
+        lambda: db.put("k/a", "x", if_version=None),
+        lambda: db.put("k/a", "x", if_version=None, ttl=100),
+        lambda: db.delete("k/a", if_version=None),
         lambda: db.update(lambda tx: list(tx.scan(""))),
         lambda: db.batch().delete_all("k/"),
         lambda: db.scan(prefix="k/"),
@@ -65,6 +75,11 @@ def test_mistakes_are_refused_and_write_nothing(db, other):
         lambda: db.add("k/a", 1),
         lambda: db.prefix("").delete_all(),
         lambda: db.range("", None).delete_all(),
+        lambda: db.range("k/", None).delete_all(),
+        lambda: db.range("", "z").delete_all(),
+        lambda: db.prefix("k/").range(None, "k/b").delete_all(),
+        lambda: db.batch().delete_all(db.range("k/", None)),
+        lambda: db.update(lambda tx: tx.delete_all(db.range("k/", None))),
         lambda: db.scan(limit=-1),
         lambda: db.watch(now=True, version=1),
     ):
@@ -146,8 +161,9 @@ def test_a_batch_is_atomic_across_shards(db):
     assert (failed.value.step, failed.value.version) == (4, version)
     assert keys_of(db.scan()) == SPREAD
     batch = attempt("v")
+    assert batch.commit() == batch.committed, "a second commit must neither write nor say that nothing was written"
     with pytest.raises(shardd.InvalidError, match="has ended"):
-        batch.commit()
+        batch.put("k/a", "late")
     assert [(row.key, row.value) for row in db.scan()] == [(b"k/a", b"v"), (b"k/u", b"v"), (b"k/z", b"2")]
     assert db.batch().commit().version == 0
 
@@ -172,7 +188,7 @@ def test_a_handle_stays_within_its_bounds(db):
             outside()
     for empty in (db.range("k/", ""), db.range("z", "a")):
         assert (list(empty.scan()), empty.delete_all()) == ([], 0)
-    middle.delete_all()
+    middle.delete_all(unbounded=True)
     assert keys_of(db.range("k", "k/v").scan()) == [b"k", b"k/a", b"k/u"]
     db.delete_all()
     assert list(db.scan()) == []

@@ -1,21 +1,13 @@
-"""What only one language has."""
+"""What only Python has."""
 
 import asyncio
 import pickle
-import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import shardd
 from cluster import PATIENCE, Proxy
-
-
-def test_node(cluster, other, project):
-    script = shutil.copy(Path(__file__).with_name("native.mjs"), project)
-    done = subprocess.run(["node", script, cluster.addresses[0]], capture_output=True, text=True, timeout=2 * PATIENCE, check=False)
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
 
 
 def test_a_block_that_raises_commits_nothing_and_releases_its_lock(other):
@@ -43,7 +35,7 @@ def test_errors_cross_process_boundaries(cluster, other):
     with pytest.raises(shardd.ConditionFailedError) as failed:
         other.put("k/a", "2", if_version=0)
     assert pickle.loads(pickle.dumps(failed.value)).version == version
-    with Proxy(cluster.addresses[0]) as proxy, shardd.connect(proxy.address, timeout=PATIENCE) as db:
+    with Proxy(cluster.addresses[0]) as proxy, shardd.connect(proxy.address, timeout=PATIENCE, discover=False) as db:
         db.get("k/a")
         proxy.deaf = True
         with pytest.raises(shardd.OutcomeUnknownError) as unknown:

@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE
+import wire
+from cluster import PATIENCE, Proxy
 
 SDK = Path(__file__).parent.parent
 PAGES = ["../docs/howto/python.md", "../docs/howto/node.md", "python/README.md", "node/README.md", "../README.md"]
@@ -40,6 +41,25 @@ def test_the_wheel_has_the_types_for_its_page(tmp_path):
 
 
 def test_the_archive_has_the_types_for_its_page(project):
+    """The project names no types of Node.js, which TypeScript 7 then does not load by itself."""
     (project / "typed.mts").write_text(listings(PAGES[1], "js"))
-    options = ["--strict", "--noEmit", "--module", "nodenext", "--target", "es2025", "--lib", "es2025", "--types", "node"]
-    run("tsc", *options, "typed.mts", directory=project)
+    run("tsc", "--strict", "--noEmit", "--module", "nodenext", "--lib", "es2025", "typed.mts", directory=project)
+
+
+def test_the_example_for_node_feeds_opentelemetry(cluster, other, project):
+    """It gets a provider that exports, and a proxy that shows what the node receives."""
+    (listing,) = [text for text in re.findall(r"(?ms)^```js\n(.*?)^```$", (SDK / PAGES[1]).read_text()) if "onCall" in text]
+    with Proxy(cluster.addresses[0]) as proxy:
+        listing = listing.replace("127.0.0.1:7400", proxy.address).replace("Provider()", "Provider({ spanProcessors })")
+        (project / "traced.mjs").write_text(f"""
+            import {{ InMemorySpanExporter, SimpleSpanProcessor }} from "@opentelemetry/sdk-trace-base";
+            import {{ connect }} from "shardd";
+            const exporter = new InMemorySpanExporter(), spanProcessors = [new SimpleSpanProcessor(exporter)];
+            {listing}
+            await traced.put("", "invalid").catch(() => undefined);
+            await spanProcessors[0].forceFlush();
+            for (const span of exporter.getFinishedSpans()) console.log(span.name, span.status.code, span.spanContext().spanId);
+        """)
+        spans = [line.split() for line in run("node", "traced.mjs", directory=project).splitlines()]
+    assert [span[:2] for span in spans] == [["shardd.get", "0"], ["shardd.put", "2"]]
+    assert wire.calls_through(proxy)[0][6][0].decode().endswith(f"-{spans[0][2]}-01")

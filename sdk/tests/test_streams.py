@@ -1,6 +1,7 @@
 """Watches, feeds and locks."""
 
 import contextlib
+import json
 import signal
 import time
 from datetime import datetime, timezone
@@ -54,6 +55,28 @@ def test_a_watch_starts_now_or_at_a_version(db, other):
         assert up_to_mark(events)[0] == []
         other.put("k/a", "3")
         assert brief(up_to_mark(events, 1)[0]) == [("put", b"k/a", b"3")]
+
+
+def test_a_watch_from_now_begins_at_its_call(form, cluster, other):
+    other.put("k/a", "before")
+    for count in range(5):
+        with contextlib.closing(form.connect(cluster.addresses, timeout=PATIENCE)) as db:
+            events = db.prefix("k/").watch(now=True)
+            db.put("k/a", str(count))
+            assert brief(up_to_mark(events, 1)[0]) == [("put", b"k/a", b"%d" % count)]
+            events.close()
+
+
+def test_a_watch_may_be_closed_before_its_first_event(db, other, cluster):
+    def watches():
+        return json.loads(cluster.ctl("watches", "--output=json"))
+
+    until(lambda: not watches(), "the watches of earlier tests to end")
+    events = db.prefix("k/").watch(now=True)
+    until(watches, "the watch to begin")
+    events.close()
+    until(lambda: not watches(), "the watch to end")
+    assert list(events) == []
 
 
 def test_streams_of_a_node_that_restarts(forms, tmp_path, pool):
@@ -118,8 +141,7 @@ def test_a_lock_excludes_others_until_it_is_released(form, forms, db, other, poo
     tx.put("k/z", "fenced")
     tx.commit()
     assert not waiter.done()
-    lock.release()
-    lock.release()
+    assert [lock.release(), lock.release()] == [True, False]
     second = waiter.result(PATIENCE)
     assert (lock.held, second.held, second.token > lock.token) == (False, True, True)
     with pytest.raises(shardd.LockHeldError):
@@ -137,8 +159,7 @@ def test_a_lost_lock_fences_its_writes(form, db, other):
     with pytest.raises(shardd.LockLostError):
         batch.commit()
     until(lambda: not lock.held, "the holder to notice")
-    with pytest.raises(shardd.LockLostError):
-        lock.release()
+    assert lock.release() is False, "an error would say that the work under the lock was not done"
     assert (other.get("k/lock"), other.get("k/z")) == (b"another holder", None)
 
 
@@ -146,6 +167,7 @@ def test_the_lock_of_a_client_that_is_gone_expires(form, cluster, db):
     gone = form.connect(cluster.addresses, timeout=PATIENCE)
     lock = form.lock(gone, "k/lock", ttl=1)
     gone.close()
+    assert lock.release() is False
     second = form.lock(db, "k/lock")
     assert (lock.held, second.token > lock.token) == (False, True)
     second.release()

@@ -5,6 +5,7 @@ import json
 import random
 import threading
 import time
+from datetime import datetime, timedelta, timezone
 
 import pytest
 import shardd
@@ -52,6 +53,43 @@ def test_a_failed_read_fails_the_commit_even_if_it_is_caught(db):
     with pytest.raises(shardd.InvalidError):
         db.update(swallow)
     assert db.get("k/a") is None
+
+
+def test_no_error_says_not_done_after_a_commit(form, db):
+    def commit_early(tx):
+        tx.add("k/a", 1)
+        tx.commit()
+
+    with pytest.raises(shardd.InvalidError):
+        db.update(commit_early)
+    assert db.get("k/a") is None
+    tx = form.begin(db)
+    tx.add("k/a", 1)
+    assert tx.commit() == tx.commit()
+    assert db.get("k/a") == b"1"
+
+
+def test_reads_have_the_expiry_that_the_commit_leaves(form, db, other):
+    def hours_left(rows):
+        return [row.expires and round((row.expires - datetime.now(timezone.utc)) / timedelta(hours=1)) for row in rows]
+
+    stored = [f"k/{letter}" for letter in "abcdefg"]
+    for key in stored:
+        other.put(key, "1", ttl=3600)
+    assert form.read(db, lambda tx: hours_left([tx.get_row("k/a"), *tx.scan()])) == [1] * 8
+    tx = form.begin(db)
+    tx.put("k/b", "2")
+    tx.put("k/c", "2", keep_ttl=True)
+    tx.put("k/d", "2", ttl=7200)
+    tx.add("k/e", 1, ttl=7200)
+    tx.touch("k/f", 7200)
+    tx.delete("k/g")
+    tx.put("k/g", "2", keep_ttl=True)
+    tx.append("k/h", "2", ttl=7200)
+    want = [1, None, 1, 2, 1, 2, None, 2]
+    assert hours_left(tx.get_rows([*stored, "k/h"])) == hours_left(tx.scan()) == hours_left(tx.scan(keys_only=True)) == want
+    tx.commit()
+    assert hours_left(other.scan()) == want
 
 
 def test_begin_conflicts_with_changes_of_what_it_has_read(form, db, other):
