@@ -6,6 +6,7 @@ import threading
 
 import h2.config
 import h2.connection
+import h2.events
 import pytest
 import shardd
 import wire
@@ -138,6 +139,24 @@ def test_a_result_counts_after_a_goaway():
     respond({1: wire.encode({1: early.id, 2: b"result"})})
     assert (early.response, early.failure) == (b"result", None)
     assert (late.id, late.failure.kind) == (0, shardd.UnavailableError)
+
+
+def test_a_timeout_reports_what_the_node_has_said():
+    """The node is overloaded, and then too slow for the last attempt."""
+
+    class Overloaded(wire.FakeNode):
+        responded = False
+
+        def _responses(self, connection, event):
+            if not isinstance(event, h2.events.DataReceived):
+                yield from super()._responses(connection, event)
+            elif not self.responded:
+                self.responded = True
+                info = wire.encode({1: b"type/google.rpc.ErrorInfo", 2: wire.encode({1: b"NOT_DONE", 2: b"shardd"})})
+                yield wire.encode({1: wire.encode({1: 1, 4: 8, 5: b"busy", 6: wire.encode({3: info})})})
+
+    with Overloaded(lambda *_: {}) as node, shardd.connect(node.address, timeout=1.9) as db, pytest.raises(shardd.OverloadedError):
+        db.get("k/a")
 
 
 def test_a_port_of_another_protocol_is_unavailable(cluster):

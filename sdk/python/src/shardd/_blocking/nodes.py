@@ -188,6 +188,7 @@ class Context:
             raise InvalidError(f"the request has {len(payload)} bytes, but a value may have 1 MiB, and a batch 4 MiB")
         nodes, deadline, limit, failures = self.nodes, time.monotonic() + self.timeout, FIRST_LIMIT, 0
         low_priority = write.low_priority if write else self.low_priority
+        said: Failure | None = None
         if write and nodes.starting:
             self._after_watches(write, deadline)
         while True:
@@ -226,6 +227,10 @@ class Context:
                     failure = replace(failure, final=False)
             failure = pool.failed(address, failure)
             failures += 1
+            if failure.from_node:
+                said = failure
+            elif said and failure.needs_time and time.monotonic() >= deadline:
+                failure = said  # the deadline has cut this attempt short, so the last response says more
             if failure.final or once or time.monotonic() + (wait := pause(failures)) >= deadline:
                 raise write.error(failure) if write else failure.error()
             if failure.needs_time:
