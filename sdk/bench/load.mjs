@@ -9,7 +9,7 @@ import { connect } from "shardd";
 
 const [address, etcdAddress, api] = process.argv.slice(2);
 const value = Buffer.alloc(100, "v");
-const db = connect(address);
+const db = connect(address, { discover: false }); // it stays at the leader
 const etcd = new Etcd3({ hosts: etcdAddress });
 const { KVService } = grpc.loadPackageDefinition(loadSync("shardd/v1/kv.proto", { includeDirs: [api], longs: String })).shardd.v1;
 const stub = new KVService(address, grpc.credentials.createInsecure());

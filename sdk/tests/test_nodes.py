@@ -1,6 +1,7 @@
 """How clients find the nodes, spread over them, and keep away from the wrong ones."""
 
 import contextlib
+import itertools
 import signal
 
 import pytest
@@ -23,7 +24,7 @@ def connect(stack):
     return open_client
 
 
-def test_clients_spread_after_a_rolling_restart_also_to_an_added_node(form, tmp_path, stack, connect):
+def test_clients_spread_after_a_rolling_restart_also_to_an_added_node(form, tmp_path, stack, connect, pool):
     nodes = stack.enter_context(Cluster(tmp_path, 2))
     nodes.node_flags = ["--balance=true"]  # the added node needs replicas
     nodes.create()
@@ -38,13 +39,20 @@ def test_clients_spread_after_a_rolling_restart_also_to_an_added_node(form, tmp_
         nodes.start(node)
         nodes.wait_healthy()
 
+    def count_to_the_end(events):
+        return list(itertools.islice((int(event.value) for event in events if event.key), len(clients)))
+
+    watchers = [pool.submit(count_to_the_end, db.key("k/a").watch(now=True)) for db in clients]
+
     def spread():
         counts = [wire.describe(address)[0] for address in nodes.addresses]
         return min(counts) >= len(clients) / 5 and sum(counts) == len(clients)
 
     until(spread, "each node to have a fifth of the clients, and each client one stream", seconds=120, every=0.5)
-    until(lambda: nodes.metric("shardd_node_connections") < 1.5 * len(clients), "the other connections to close")
-    assert [db.add("k/a", 1) for db in clients] == list(range(1, 61))
+    connections = 'shardd_node_connections{from="clients"}'  # a few are those of other nodes
+    until(lambda: nodes.metric(connections) < len(clients) + 10, "the watches to follow their clients", every=0.5)
+    sums = [db.add("k/a", 1) for db in clients]
+    assert [sums, *(watcher.result(PATIENCE) for watcher in watchers)] == [list(range(1, 61))] * 61
 
 
 def test_idle_clients_outlast_every_address_that_they_knew(forms, tmp_path, stack, connect):

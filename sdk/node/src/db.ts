@@ -367,7 +367,7 @@ export function connect(endpoints: string | readonly string[] = "127.0.0.1:7400"
     timeoutMs: toMillis(timeoutMs),
     discover: toFlag(discover),
     tls: caFile === undefined ? undefined : new Tls({ caFile, certFile, keyFile }, serverName),
-    token: typeof token === "string" ? () => token : token,
+    token,
     onCall,
   });
   return new DB(nodes, Span.ALL, false);

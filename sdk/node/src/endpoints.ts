@@ -43,7 +43,7 @@ export class Endpoints implements Owner {
   readonly #all = new Map<string, Endpoint>();
   readonly #tls: Tls | undefined;
   readonly #discover: boolean;
-  readonly #authorization: () => Promise<string>;
+  readonly #authorization: string | (() => Promise<string>);
   readonly #connections = new Set<Connection>();
   #at: Endpoint;
   /** The connection to #at, unless the client has just moved there. */
@@ -55,7 +55,7 @@ export class Endpoints implements Owner {
   #searchedAt = -Infinity;
   #closed = false;
 
-  constructor(addresses: readonly string[], tls: Tls | undefined, discover: boolean, authorization: () => Promise<string>) {
+  constructor(addresses: readonly string[], tls: Tls | undefined, discover: boolean, authorization: string | (() => Promise<string>)) {
     this.#tls = tls;
     this.#discover = discover;
     this.#authorization = authorization;
@@ -184,7 +184,7 @@ export class Endpoints implements Owner {
 
   async #inBackground(work: (authorization: string) => unknown): Promise<void> {
     try {
-      const authorization = await this.#authorization();
+      const authorization = await (typeof this.#authorization === "string" ? this.#authorization : this.#authorization());
       if (!this.#closed) await work(authorization);
     } catch {
       // The function for tokens has failed, which the next call reports.

@@ -37,7 +37,7 @@ export interface Settings {
   timeoutMs: number;
   discover: boolean;
   tls: Tls | undefined;
-  token: (() => string | Promise<string>) | undefined;
+  token: string | (() => string | Promise<string>) | undefined;
   onCall: OnCall | undefined;
 }
 
@@ -45,6 +45,11 @@ type Method<I, O> = DescMethod & { input: I; output: O };
 
 export function encode<I extends DescMessage>(schema: I, request: MessageInitShape<I>): Buffer {
   return toBuffer(toBinary(schema, create(schema, request)));
+}
+
+function bearer(token: string): string {
+  if (!/^\s*[!-~]+\s*$/.test(token)) throw new InvalidError("the token is empty, or has characters that no token has");
+  return `Bearer ${token.trim()}`;
 }
 
 /** Repeats each call until it has a final result, or its time is over. */
@@ -56,13 +61,15 @@ export class Nodes {
   readonly #endpoints: Endpoints;
   readonly #closing = new AbortController();
   readonly closed: AbortSignal = this.#closing.signal;
-  readonly #token: Settings["token"];
+  /** The value of the header authorization, or a function that returns the current one. */
+  readonly #authorization: string | (() => Promise<string>);
 
   constructor(addresses: readonly string[], { timeoutMs, discover, tls, token, onCall }: Settings) {
     this.timeoutMs = timeoutMs;
     this.hook = new Hook(onCall);
-    this.#token = token;
-    this.#endpoints = new Endpoints(addresses, tls, discover, () => this.#authorization());
+    const authorization = typeof token === "function" ? async () => bearer(await token()) : token === undefined ? "" : bearer(token);
+    this.#authorization = authorization;
+    this.#endpoints = new Endpoints(addresses, tls, discover, authorization);
   }
 
   /** Checks the options of a call that takes these names. */
@@ -71,13 +78,6 @@ export class Nodes {
     const { signal, timeoutMs = this.timeoutMs } = options ?? {};
     if (signal !== undefined && typeof signal.aborted !== "boolean") throw new TypeError("signal must be an AbortSignal");
     return { timeoutMs: toMillis(timeoutMs), signal, lowPriority };
-  }
-
-  async #authorization(): Promise<string> {
-    if (!this.#token) return "";
-    const token = (await this.#token()).trim();
-    if (!/^[!-~]+$/.test(token)) throw new InvalidError("the token is empty, or has characters that no token has");
-    return `Bearer ${token}`;
   }
 
   /** Makes a call that is safe to repeat without an id. */
@@ -158,22 +158,23 @@ export class Nodes {
 
   /** Returns the route of the next attempt if it needs no waiting. */
   #openRoute(signal: AbortSignal | undefined): Route | undefined {
-    if (this.#token || this.interruption(signal)) return undefined;
-    const connection = this.#endpoints.current("");
-    return connection.state === "open" ? { connection, authorization: "" } : undefined;
+    const authorization = this.#authorization;
+    if (typeof authorization !== "string" || this.interruption(signal)) return undefined;
+    const connection = this.#endpoints.current(authorization);
+    return connection.state === "open" ? { connection, authorization } : undefined;
   }
 
   /** Gets a token, and waits for an open connection. */
   async route(deadline: number, signal: AbortSignal | undefined): Promise<Route> {
-    let authorization = "";
-    try {
-      if (this.#token) {
-        const token = await within(this.#authorization(), deadline - performance.now(), this.closed, signal);
+    let authorization = this.#authorization;
+    if (typeof authorization !== "string") {
+      try {
+        const token = await within(authorization(), deadline - performance.now(), this.closed, signal);
         if (!token) throw new UnavailableError("the function for tokens has not returned in time");
         authorization = token.value;
+      } catch (error) {
+        return { authorization: "", failure: this.interruption(signal) ?? new Failure(error, true) };
       }
-    } catch (error) {
-      return { authorization, failure: this.interruption(signal) ?? new Failure(error, true) };
     }
     const interruption = this.interruption(signal);
     if (interruption) return { authorization, failure: interruption };
