@@ -1,6 +1,7 @@
 """The blocking form, whose callers take turns at reading the socket, and the connection below it."""
 
 import contextlib
+import itertools
 import os
 import threading
 
@@ -111,34 +112,65 @@ def test_a_signal_handler_may_use_the_client_that_it_interrupts(cluster, other):
     assert other.get("k/lock") is None
 
 
-def test_a_result_counts_after_a_goaway():
-    """A proxy that reloads sends one, and so does a node that stops."""
+class Unconnected(Connection):
+    def _wake(self, waiter):
+        pass
 
-    class Unconnected(Connection):
-        def _wake(self, waiter):
-            pass
 
+def respond(server, client, fields):
+    message = wire.encode(fields)
+    server.send_data(1, len(message).to_bytes(5, "big") + message)
+    client.receive(server.data_to_send())
+
+
+def connected():
+    """Returns a connection without a socket, and its peer."""
     client = Unconnected("peer:1", None, "peer", Directory(["peer:1"], discover=False))
     server = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False))
-
-    def respond(fields):
-        message = wire.encode(fields)
-        server.send_data(1, len(message).to_bytes(5, "big") + message)
-        client.receive(server.data_to_send())
-
     server.initiate_connection()
     client.greet(Waiter(), "")
     server.receive_data(client.outgoing())
     server.send_headers(1, [(":status", "200"), ("content-type", "application/grpc")])
-    respond({3: wire.encode({1: b"cluster", 2: 1})})
+    respond(server, client, {3: wire.encode({1: b"cluster", 2: 1})})
+    return client, server
+
+
+def test_a_result_counts_after_a_goaway():
+    """A proxy that reloads sends one, and so does a node that stops."""
+    client, server = connected()
     early, late = (Request(GET, b"", 0, "", False, "") for _ in range(2))
     client.submit(early)
     server.receive_data(client.outgoing())
     client.receive(GoAwayFrame(last_stream_id=1).serialize())
     client.submit(late)
-    respond({1: wire.encode({1: early.id, 2: b"result"})})
+    respond(server, client, {1: wire.encode({1: early.id, 2: b"result"})})
     assert (early.response, early.failure) == (b"result", None)
     assert (late.id, late.failure.kind) == (0, shardd.UnavailableError)
+
+
+def test_flow_control_and_framing_agree_with_h2():
+    """h2 plays a node with the smallest default windows, and pads its frames. Its bytes arrive in pieces of any size."""
+    client, server = connected()
+    payload, received = os.urandom(300_000), b""
+    client.submit(request := Request(GET, payload, 0, "", False, ""))
+    while data := client.outgoing():
+        for event in server.receive_data(data):  # it raises an error if a window is exceeded
+            if isinstance(event, h2.events.DataReceived):
+                received += event.data
+                server.acknowledge_received_data(event.flow_controlled_length, 1)
+        if data := server.data_to_send():
+            client.receive(data)
+    assert payload in received
+
+    part = os.urandom(16_000)
+    for more in [1] * 200 + [0]:  # more than the client's window
+        message = wire.encode({1: wire.encode({1: request.id, 2: part, 3: more})})
+        server.send_data(1, len(message).to_bytes(5, "big") + message, pad_length=more * 7)
+        data = server.data_to_send()
+        for start, end in itertools.pairwise([0, 4, 11, 13, 9000, len(data)]):
+            client.receive(data[start:end])
+        server.receive_data(client.outgoing())
+    assert request.response == part * 201
 
 
 def test_a_timeout_reports_what_the_node_has_said():

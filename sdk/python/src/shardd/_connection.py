@@ -136,7 +136,7 @@ class Connection(Session):
         if max(self._silent_ticks, self._unanswered_ticks or 0) > 2 * _PING_AFTER:
             self.abort(self.unavailable("the node does not respond"))
         elif self._silent_ticks == _PING_AFTER and not self.failure:
-            self._h2.ping(bytes(8))
+            self._ping()
 
     def abort(self, failure: Failure) -> None:
         self._refuse(failure)

@@ -59,7 +59,6 @@ class Code(IntEnum):
 
 
 _FINAL: dict[int, type[errors.NotDoneError]] = {
-    Code.NOT_FOUND: AbsentError,
     Code.INVALID_ARGUMENT: errors.InvalidError,
     Code.FAILED_PRECONDITION: errors.InvalidError,
     Code.UNIMPLEMENTED: errors.InvalidError,
@@ -93,6 +92,8 @@ class Failure:
     @staticmethod
     def of(code: int, text: str, details: bytes, address: str) -> "Failure":
         """Interprets a status of gRPC."""
+        if code == Code.NOT_FOUND:  # so common that its details are not decoded
+            return _ABSENT
         reason, found = _outcome(details)
         if "step" in found:
             failure = Failure(errors.ConditionFailedError, text, final=True, condition=(int(found["step"]), int(found["version"])))
@@ -122,6 +123,7 @@ class Failure:
         return error
 
 
+_ABSENT = Failure(AbsentError, "not found", final=True, refused=True, from_node=True, code=Code.NOT_FOUND)
 CLOSED = Failure(errors.ClosedError, "the client is closed", final=True)
 
 

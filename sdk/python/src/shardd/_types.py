@@ -34,6 +34,8 @@ OMITTED: Final = Omitted.OMITTED
 
 
 def to_bytes(data: Data) -> bytes:
+    if type(data) is bytes:
+        return data
     if isinstance(data, str):
         return data.encode()
     if isinstance(data, (bytes, bytearray, memoryview)):
@@ -85,7 +87,8 @@ class Row(NamedTuple):
 
 
 def to_row(row: Message) -> Row:
-    return Row(row.key, row.value, row.version, to_time(row.expires_unix_ms))
+    expires = row.expires_unix_ms
+    return tuple.__new__(Row, (row.key, row.value, row.version, to_time(expires) if expires else None))  # skips a Python call
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +199,7 @@ class Span:
     def key(self, data: Data) -> bytes:
         """Encodes a key, and refuses one outside the span."""
         key = to_bytes(data)
-        if key not in self:
+        if key < self.start or (self.end is not None and key >= self.end):
             raise InvalidError(f"the key {key[:64]!r} is outside the range {self}")
         return key
 

@@ -8,7 +8,8 @@ from typing import TypeVar
 
 from .._directory import Directory, split_address
 from .._errors import InvalidError, OutcomeUnknownError
-from .._proto import CHANGES, DELETE, MAX_KEYS, PUT, WATCH
+from .._proto import CHANGES, DELETE, GET, MAX_KEYS, PUT, WATCH
+from .._retry import AbsentError
 from .._security import Security
 from .._types import (
     OMITTED,
@@ -29,7 +30,7 @@ from .._types import (
 )
 from .lock import Lock
 from .nodes import Context, Nodes
-from .reads import Reader, get, read_options, report_scan, scan_span
+from .reads import Reader, read_options, report_scan, scan_span
 from .streams import Follower
 from .transaction import Batch, Transaction, committed, update
 
@@ -79,9 +80,13 @@ class Range(Keys):
         at_follower reads the replica that is nearest to the client's node, with the same guarantee. With stale, any replica
         may respond at once, and the result may lack the writes of that much time.
         """
+        options = read_options(at_follower, stale) if at_follower or stale is not None else None
         with self._context.report("get", timeout) as context:
-            found = await get(context, self._span.key(key), read_options(at_follower, stale))
-        return None if found is None else found.value
+            try:
+                value: bytes = (await context.read(GET, GET.request(key=self._span.key(key), read=options))).value
+            except AbsentError:
+                return None
+        return value
 
     async def get_row(
         self, key: Data, *, at_follower: bool = False, stale: Duration | None = None, timeout: Duration | None = None
@@ -89,8 +94,11 @@ class Range(Keys):
         """Like get, but also returns the version and the expiry."""
         wanted = self._span.key(key)
         with self._context.report("get", timeout) as context:
-            found = await get(context, wanted, read_options(at_follower, stale))
-        return None if found is None else Row(wanted, found.value, found.version, to_time(found.expires_unix_ms))
+            try:
+                found = await context.read(GET, GET.request(key=wanted, read=read_options(at_follower, stale)))
+            except AbsentError:
+                return None
+        return Row(wanted, found.value, found.version, to_time(found.expires_unix_ms))
 
     async def get_rows(
         self, keys: Iterable[Data], *, at_follower: bool = False, stale: Duration | None = None, timeout: Duration | None = None

@@ -5,8 +5,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
 from .._errors import InvalidError
-from .._proto import BEGIN, GET, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
-from .._retry import AbsentError
+from .._proto import BEGIN, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
 from .._types import Data, Duration, Row, Span, to_bytes, to_int, to_row, to_staleness
 from .nodes import Context
 from .states import State
@@ -18,13 +17,6 @@ def read_options(at_follower: bool, stale: Duration | None, latest: bool = False
     if not at_follower and stale is None and not latest:
         return WITH_EXPIRY
     return ReadOptions(with_expiry=True, at_follower=at_follower, max_staleness_ms=to_staleness(stale), latest=latest)
-
-
-async def get(context: Context, key: bytes, options: Message) -> Message | None:
-    try:
-        return await context.read(GET, GET.request(key=key, read=options))
-    except AbsentError:
-        return None
 
 
 class Reader:

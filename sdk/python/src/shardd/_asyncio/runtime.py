@@ -147,7 +147,7 @@ class Link(Connection, asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._socket: socket.socket | None = None
         self._transport: asyncio.Transport | None = None
-        self._sleepers: dict[Waiter, tuple[asyncio.Future[None], float]] = {}
+        self._sleepers: dict[Waiter, tuple[asyncio.Future[bool], float]] = {}
         self._connecting = self._flush_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = inf
@@ -216,23 +216,21 @@ class Link(Connection, asyncio.Protocol):
             self.abort(self.unavailable("the connection was interrupted"))
             raise
 
-    async def wait(self, waiter: Waiter, deadline: float) -> bool:
-        """Reports whether the waiter has become ready before the deadline."""
-        if not waiter.ready:
-            future = self._loop.create_future()
+    def wait(self, waiter: Waiter, deadline: float) -> Awaitable[bool]:
+        """Reports whether the waiter has become ready before the deadline. The timer also removes waits that were cancelled."""
+        future = self._loop.create_future()
+        if waiter.ready:
+            future.set_result(True)
+        else:
             self._sleepers[waiter] = future, deadline
             if deadline < self._timer_due:
                 self._set_timer(deadline)
-            try:
-                await future
-            except BaseException:
-                self._sleepers.pop(waiter, None)
-                raise
-        return waiter.ready
+        return future
 
     def _wake(self, waiter: Waiter) -> None:
-        if sleeper := self._sleepers.pop(waiter, None):
-            _resume(sleeper[0])
+        sleeper = self._sleepers.pop(waiter, None)
+        if sleeper and not sleeper[0].done() and not (self.failure and self._loop.is_closed()):
+            sleeper[0].set_result(waiter.ready)
 
     def _set_timer(self, due: float) -> None:
         if self._timer:
@@ -248,6 +246,8 @@ class Link(Connection, asyncio.Protocol):
 
     def _hang_up(self) -> None:
         self._set_timer(inf)
+        for waiter in list(self._sleepers):
+            self._wake(waiter)
         if self._connecting and not self._loop.is_closed():  # the loop still polls the descriptor
             return
         if self._socket and self._transport:

@@ -6,8 +6,7 @@ from collections.abc import Callable, Generator
 from contextlib import closing
 
 from .._errors import InvalidError
-from .._proto import BEGIN, GET, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
-from .._retry import AbsentError
+from .._proto import BEGIN, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
 from .._types import Data, Duration, Row, Span, to_bytes, to_int, to_row, to_staleness
 from .nodes import Context
 from .states import State
@@ -19,13 +18,6 @@ def read_options(at_follower: bool, stale: Duration | None, latest: bool = False
     if not at_follower and stale is None and not latest:
         return WITH_EXPIRY
     return ReadOptions(with_expiry=True, at_follower=at_follower, max_staleness_ms=to_staleness(stale), latest=latest)
-
-
-def get(context: Context, key: bytes, options: Message) -> Message | None:
-    try:
-        return context.read(GET, GET.request(key=key, read=options))
-    except AbsentError:
-        return None
 
 
 class Reader:
