@@ -32,8 +32,8 @@ async def work(call, keys, until, blocking):
 
 async def main(address):
     forms = {
-        "blocking": calls_of(shardd.connect(address), grpc.insecure_channel(address)),
-        "asyncio": calls_of(shardd.aio.connect(address), grpc.aio.insecure_channel(address)),
+        "blocking": calls_of(shardd.connect(address, discover=False), grpc.insecure_channel(address)),
+        "asyncio": calls_of(shardd.aio.connect(address, discover=False), grpc.aio.insecure_channel(address)),
     }
     for turn in map(json.loads, sys.stdin):
         call, count = forms[turn["form"]][turn["client"]][turn["operation"]], itertools.count()

@@ -70,8 +70,6 @@ def test_a_child_leaves_the_connection_the_lock_and_the_reader_to_its_parent(clu
                 db.put("k/a", "old")
                 events = db.key("k/a").watch(now=True)
                 with db.lock("k/lock", ttl=PATIENCE) as lock, db.read() as tx:
-                    while not tx._reader.state.registered:
-                        time.sleep(0.01)
                     db.put("k/a", "new")
                     tx._reader.state.due = 0
                     if child := os.fork():

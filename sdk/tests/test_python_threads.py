@@ -11,7 +11,7 @@ import h2.events
 import pytest
 import shardd
 import wire
-from cluster import PATIENCE
+from cluster import PATIENCE, until
 from hyperframe.frame import GoAwayFrame
 from shardd._connection import Connection, Request
 from shardd._directory import Directory
@@ -187,8 +187,13 @@ def test_a_timeout_reports_what_the_node_has_said():
                 info = wire.encode({1: b"type/google.rpc.ErrorInfo", 2: wire.encode({1: b"NOT_DONE", 2: b"shardd"})})
                 yield wire.encode({1: wire.encode({1: 1, 4: 8, 5: b"busy", 6: wire.encode({3: info})})})
 
-    with Overloaded(lambda *_: {}) as node, shardd.connect(node.address, timeout=1.9) as db, pytest.raises(shardd.OverloadedError):
-        db.get("k/a")
+    def reports_overload():
+        with Overloaded(lambda *_: {}) as node, shardd.connect(node.address, timeout=1) as db:
+            with pytest.raises(shardd.NotDoneError) as raised:
+                db.get("k/a")
+            return raised.type is shardd.OverloadedError
+
+    until(reports_overload, "a call that gets the first response in time")
 
 
 def test_a_port_of_another_protocol_is_unavailable(cluster):

@@ -278,4 +278,4 @@ async def _describe(link: runtime.Link, authorization: str, deadline: float) -> 
     link.change(link.describe, waiter, authorization)
     if await link.wait(waiter, deadline):
         return waiter.failure
-    return link.unavailable("the node does not respond")
+    return link.suspect()

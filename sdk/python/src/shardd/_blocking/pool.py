@@ -279,4 +279,4 @@ def _describe(link: runtime.Link, authorization: str, deadline: float) -> Failur
     link.change(link.describe, waiter, authorization)
     if link.wait(waiter, deadline):
         return waiter.failure
-    return link.unavailable("the node does not respond")
+    return link.suspect()
