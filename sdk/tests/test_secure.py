@@ -49,6 +49,7 @@ def test_a_certificate_has_the_rights_of_its_principal(connect, pool):
     connect("sensor").put("shop/1", "apples")
     db = connect("shop")
     db.update(lambda tx: tx.put("shop/2", tx.get("shop/1")))
+    assert db.get("shop/absent") is None
     with pytest.raises(shardd.DeniedError):
         db.put("other", "1")
     gets = [pool.submit(db.get, "other" if i == 20 else "shop/2") for i in range(40)]

@@ -1,10 +1,12 @@
 // The connection to one node, and the stream that its calls share. api/shardd/v1/calls.proto has the protocol.
 
-import { create, type DescMethod, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
-import { type Call_Method, type CallResult, CallService, type CallsResponse, type ClusterNodes, type Seen } from "./gen/calls_pb.js";
+import { create, type DescMethod, fromBinary, toBinary } from "@bufbuild/protobuf";
+import { encodeCalls, type Envelope } from "./envelope.js";
+import { Call_Method, type CallResult, CallService, type CallsResponse, type ClusterNodes, type Seen } from "./gen/calls_pb.js";
 import { type Channel, frame, type Headers, type Rpc } from "./grpc.js";
 import { Code, Failure, type Status } from "./retry.js";
 import { onAbort } from "./signals.js";
+import { NO_BYTES } from "./span.js";
 import { type Limits, toBuffer } from "./values.js";
 
 /** The time after which a node that owes a response counts as gone. On a watch, it responds about every second. */
@@ -28,16 +30,16 @@ export interface Owner {
   lost(connection: Connection): void;
 }
 
-/** One attempt at a call. Its first fields are those of the message Call. */
-interface Attempt {
-  id: bigint;
-  method: Call_Method;
-  request: Buffer;
-  timeoutMs: number;
-  lowPriority: boolean | undefined;
-  traceparent: string | undefined;
-  tracestate: string | undefined;
+/** The fields of a CallsRequest besides calls. */
+interface OtherFields {
+  cancel?: bigint[];
+  seen?: Seen;
+  authorization?: string;
+  describe?: boolean;
+}
 
+/** One attempt at a call. */
+interface Attempt extends Envelope {
   authorization: string;
   deadline: number;
   /** The number of chunks that had arrived when it began. */
@@ -129,7 +131,7 @@ export class Connection {
   async describe(authorization: string): Promise<void> {
     if (this.state !== "open" || this.#described) return;
     const described = this.#nextDescription();
-    this.#write({ describe: true }, authorization);
+    this.#write([], { describe: true }, authorization);
     await described;
   }
 
@@ -140,7 +142,7 @@ export class Connection {
       const { signal, lowPriority, call } = limits;
       const timeoutMs = Math.max(1, Math.ceil(ms));
       const attempt: Attempt = {
-        id: BigInt(++this.#lastId),
+        id: ++this.#lastId,
         method,
         request,
         timeoutMs,
@@ -169,14 +171,14 @@ export class Connection {
 
   #abort(attempt: Attempt): void {
     if (attempt.sent) {
-      this.#cancelled.push(attempt.id);
+      this.#cancelled.push(BigInt(attempt.id));
       this.#sendSoon();
     }
     this.#finish(attempt, this.#broken("aborted", !attempt.sent));
   }
 
   #finish(attempt: Attempt, result: Buffer | Failure): void {
-    this.#attempts.delete(Number(attempt.id));
+    this.#attempts.delete(attempt.id);
     attempt.stopListening?.();
     attempt.resolve(result);
     if (this.#attempts.size > 0) return;
@@ -228,7 +230,7 @@ export class Connection {
 
   /** Writes the waiting calls, and runs again when they are written. */
   readonly #send = (): void => {
-    const waiting = this.#queue.filter((attempt) => this.#attempts.has(Number(attempt.id)));
+    const waiting = this.#queue.filter((attempt) => this.#attempts.has(attempt.id));
     const cancel = this.#cancelled;
     this.#queue = [];
     this.#cancelled = [];
@@ -240,25 +242,29 @@ export class Connection {
     for (const attempt of waiting) {
       const fits = size + attempt.request.length <= MESSAGE_SIZE && attempt.authorization === authorization;
       if (!fits && message.length > 0) {
-        this.#write({ calls: message }, authorization);
+        this.#write(message, undefined, authorization);
         [message, size, authorization] = [[], 0, attempt.authorization];
       }
       attempt.sent = true;
       message.push(attempt);
       size += CALL_SIZE + attempt.request.length;
     }
-    this.#write({ calls: message, cancel }, authorization, this.#send);
+    this.#write(message, cancel.length > 0 ? { cancel } : undefined, authorization, this.#send);
   };
 
-  #write(request: MessageInitShape<typeof calls.input>, authorization: string, written?: () => void): void {
+  #write(attempts: Attempt[], rest: OtherFields | undefined, authorization: string, written?: () => void): void {
     const { seen } = this.#owner;
-    const message = create(calls.input, request);
     if (seen && seen.version > this.#carried) {
-      message.seen = seen;
+      rest = { ...rest, seen };
       this.#carried = seen.version;
     }
-    if (authorization !== this.#authorization) message.authorization = this.#authorization = authorization;
-    this.#rpc.stream.write(frame(toBinary(calls.input, message)), written);
+    if (authorization !== this.#authorization) {
+      rest = { ...rest, authorization };
+      this.#authorization = authorization;
+    }
+    // Two encoded messages in a row are one message with the fields of both.
+    const encoded = encodeCalls(attempts);
+    this.#rpc.stream.write(frame(rest ? Buffer.concat([encoded, toBinary(calls.input, create(calls.input, rest))]) : encoded), written);
   }
 
   #receive(chunk: Buffer): void {
@@ -305,7 +311,9 @@ export class Connection {
   #takeResult(result: CallResult): void {
     const attempt = this.#attempts.get(Number(result.id));
     if (!attempt) return; // it was aborted, or has timed out
+    const absent = result.code === Code.NOT_FOUND && attempt.method === Call_Method.GET;
     if (result.more) (attempt.parts ??= []).push(result.response);
+    else if (absent) this.#finish(attempt, NO_BYTES); // a GetResponse with version 0, which is cheaper than an error
     else if (result.code !== 0) this.#finish(attempt, Failure.of(result, this.address));
     else this.#finish(attempt, attempt.parts ? Buffer.concat([...attempt.parts, result.response]) : toBuffer(result.response));
   }

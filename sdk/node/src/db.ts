@@ -14,7 +14,7 @@ import { changes, EagerWatch, type Event, follow, watch } from "./streams.js";
 import { Tls } from "./tls.js";
 import { type Kind, type Run, Transaction, update } from "./transaction.js";
 import type { CallOptions, Committed, Data, Limits, Operation, ReadOptions, Row, ScanOptions } from "./values.js";
-import { checkOptions, toBytes, toCommitted, toFlag, toMillis, toRow, toVersion } from "./values.js";
+import { checkOptions, toBuffer, toBytes, toCommitted, toFlag, toMillis, toRow, toVersion } from "./values.js";
 
 export interface BeginOptions {
   /** The readVersion of another transaction, which must still be open. This one reads the same state. undefined is an error. */
@@ -131,20 +131,22 @@ export class Range extends Keys {
 
   /** Returns the value of a key, or undefined if it is absent. */
   async get(key: Data, options?: ReadOptions & CallOptions): Promise<Buffer | undefined> {
-    const [row] = (await this.#get(key, options)).rows;
-    return row && toRow(row).value;
+    const { value, version } = await this.#get(this.span.key(key), options, false);
+    return version ? toBuffer(value) : undefined;
   }
 
   /** Returns the value of a key with its version and expiry, or undefined if it is absent. */
   async getRow(key: Data, options?: ReadOptions & CallOptions): Promise<Row | undefined> {
-    const [row] = (await this.#get(key, options)).rows;
-    return row && toRow(row);
+    const wanted = this.span.key(key);
+    const response = await this.#get(wanted, options, true);
+    return response.version ? toRow({ ...response, key: wanted }) : undefined;
   }
 
-  #get(key: Data, options: (ReadOptions & CallOptions) | undefined) {
+  #get(key: Buffer, options: (ReadOptions & CallOptions) | undefined, withExpiry: boolean) {
     const limits = this.#limits(options, READ_OPTIONS);
-    const request = { keys: [this.span.key(key)], read: { ...toMode(options, true), withExpiry: true } };
-    return this.nodes.hook.around("get", limits, (traced) => this.nodes.read(kv.multiGet, request, traced));
+    const plain = !withExpiry && options?.atFollower === undefined && options?.staleMs === undefined;
+    const read = plain ? undefined : { ...toMode(options), withExpiry };
+    return this.nodes.hook.around("get", limits, (traced) => this.nodes.get(key, read, traced));
   }
 
   /** Returns the rows of the keys in one consistent snapshot, in the same order, with undefined for each absent key. */

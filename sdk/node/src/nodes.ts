@@ -5,9 +5,10 @@ import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import type { Connection } from "./connection.js";
 import { Endpoints } from "./endpoints.js";
+import { encodeGet } from "./envelope.js";
 import { ClosedError, DeniedError, InvalidError, ShardError, UnavailableError } from "./errors.js";
 import { Call_Method } from "./gen/calls_pb.js";
-import { KVService } from "./gen/kv_pb.js";
+import { type GetResponse, KVService, type ReadOptionsSchema } from "./gen/kv_pb.js";
 import { Hook, type OnCall } from "./hook.js";
 import { Registrations } from "./registrations.js";
 import { Code, Failure, FIRST_LIMIT_MS, pause, Write } from "./retry.js";
@@ -23,6 +24,7 @@ export const kv = KVService.method;
 export const CALL_OPTIONS = ["signal", "timeoutMs"];
 
 const METHODS = new Map<DescMethod, Call_Method>([
+  [kv.get, Call_Method.GET],
   [kv.multiGet, Call_Method.MULTI_GET],
   [kv.scan, Call_Method.SCAN],
   [kv.put, Call_Method.PUT],
@@ -88,6 +90,12 @@ export class Nodes {
     once = false,
   ): Promise<MessageShape<O>> {
     return fromBinary<O>(method.output, await this.#send(method, encode<I>(method.input, request), limits, undefined, once));
+  }
+
+  /** Reads one key. If it is absent, the version is 0. */
+  async get(key: Buffer, read: MessageInitShape<typeof ReadOptionsSchema> | undefined, limits: Limits): Promise<GetResponse> {
+    const payload = read ? encode(kv.get.input, { key, read }) : encodeGet(key);
+    return fromBinary(kv.get.output, await this.#send(kv.get, payload, limits, undefined, false));
   }
 
   /** Makes a call that takes effect at most once. */
