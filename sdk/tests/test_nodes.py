@@ -121,8 +121,20 @@ def test_an_idle_client_stays_away_from_a_cluster_that_has_taken_its_address(for
     assert "astray" not in stranger.ctl("scan")
 
 
-def test_writes_keep_their_order_across_nodes(form, stack, connect):
-    """Real nodes here share a clock, so their versions would rise anyway. The test therefore looks at the requests."""
+def test_writes_keep_their_order_across_nodes(form, cluster, other, stack, connect):
+    """The nodes here share a clock, so the versions would rise anyway. The test therefore also looks at the request."""
+    proxy = stack.enter_context(Proxy(cluster.addresses[0]))
+    db = connect(form, proxy.address, discover=False)
+    first = db.put("k/a", "1")
+    proxy.target = cluster.addresses[1]
+    proxy.heal()
+    proxy.sent.clear()
+    assert db.put("k/z", "2") > first
+    (seen,) = next(request for request in wire.requests_through(proxy) if request[1])[3]
+    assert wire.decode(seen)[1][0] >= first
+
+
+def test_a_client_passes_on_the_highest_version_that_it_has_seen(form, stack, connect):
     nodes = [stack.enter_context(wire.FakeNode(lambda *_: {1: 1})) for _ in range(3)]
     proxy = stack.enter_context(Proxy(nodes[0].address))
     db = connect(form, proxy.address, discover=False)
