@@ -168,6 +168,26 @@ func TestReadersDoNotSufferAfterClocksWereAhead(t *testing.T) {
 	}
 }
 
+func TestTheFirstReaderAfterClocksWereAheadIsServed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var shifted atomic.Int64
+		c := clienttest.Start(t, splitAt("m"), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
+			cfg.Clock = shiftedClock{cfg.Clock, &shifted}
+		}))
+		db := c.Client(t)
+		for _, by := range []time.Duration{time.Hour, 0} {
+			shifted.Store(int64(by))
+			time.Sleep(time.Second)
+			succeeds(db.All().Put(t.Context(), lowKey(), nil))(t)
+		}
+		for _, leader := range c.Nodes() {
+			testutil.Must(t, db.Read(t.Context(), func(tx *client.Txn) error { return second(tx.MultiGet([][]byte{lowKey(), highKey()})) }))
+			c.TransferLeader(t, lowKey(), leader)
+			succeeds(db.All().Put(t.Context(), lowKey(), nil))(t)
+		}
+	})
+}
+
 func TestAConflictShowsOnlyAtTheCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, db := startSkewed(t, 0)

@@ -400,7 +400,7 @@ func (r *Router) betweenSteps(ctx context.Context, reads ReadSet) (State, error)
 // A Shareable version has to tell its State.Due, because another reader gets nothing else. The two are mostly in the same millisecond,
 // but the version may run seconds ahead. A choice is free to raise its version a little. So the lowest bits are set to the square root
 // of that distance in milliseconds, rounded up. Their highest value stands for any greater distance, and hides no row.
-const dueBits = 1<<7 - 1
+const dueBits = wire.ReadSlack
 
 // withDue returns the next version that is not behind a time, and whose dueOf is not after it.
 func withDue(version, due uint64) uint64 {

@@ -21,7 +21,8 @@ type TimestampAsker interface {
 // trusted returns the highest version that a client cannot have made up. A read at a higher one would push all later versions there.
 // It is above the ceiling that any store with a right clock may have, so an election elsewhere causes no request for a confirmation.
 func (s *Store) trusted() uint64 {
-	return max(s.locks.shared.Now(), s.recordedCeiling(), wire.StampAt(s.clock.Wall().Add(ceilingLead+time.Second+2*ceilingStep)))
+	highestCeiling := wire.StampAt(s.clock.Wall().Add(ceilingLead + time.Second + 2*ceilingStep))
+	return max(s.locks.shared.Now(), s.recordedCeiling(), highestCeiling) + wire.ReadSlack
 }
 
 func (s *Store) trusts(version uint64) bool {

@@ -26,7 +26,7 @@ const (
 	// Recheck reads the present for a transaction that holds locks, and gives later writes versions above At. Instead of waiting for other
 	// locks, it has the result ConditionFailed. A Get returns no value.
 	Recheck PastMode = 4
-	// ReadAt is PastRead at the leader, which first makes sure that no later write gets a version up to At.
+	// ReadAt is PastRead at the leader, which first makes sure that no later write gets a version up to At, and removes expired rows.
 	ReadAt PastMode = 5
 	// ReadLatest is ReadAt with a version that the leader chooses. That is at least At, and includes every acknowledged write of the keys.
 	ReadLatest PastMode = 6
@@ -35,7 +35,7 @@ const (
 	Timestamp PastMode = 7
 )
 
-// IsPresent reports whether the mode reads the present rows, and so waits for all locks and for the removal of expired rows.
+// IsPresent reports whether the mode reads the present rows, and so waits for all locks.
 func (m PastMode) IsPresent() bool { return m == Present || m == Recheck || m == ReadLatest }
 
 // IsVersioned reports whether the mode returns the rows at a version. The Stamps of its result have that version as Before.
@@ -126,11 +126,8 @@ func (t NodeTime) Encode() []byte {
 	b = binary.BigEndian.AppendUint64(b, t.Trusted)
 	b = binary.BigEndian.AppendUint64(b, t.Wall)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.LastPeer))
-	if t.Ceiling != 0 || t.Visible != 0 {
-		b = binary.BigEndian.AppendUint64(b, t.Ceiling)
-		b = binary.BigEndian.AppendUint64(b, t.Visible)
-	}
-	return b
+	b = binary.BigEndian.AppendUint64(b, t.Ceiling)
+	return binary.BigEndian.AppendUint64(b, t.Visible)
 }
 
 // FloorAfter returns a version above which the node writes once it has responded to op.
@@ -149,9 +146,7 @@ func (t NodeTime) FloorAfter(op *Op) uint64 {
 func NodeTimeOf(a *Answer) (_ NodeTime, ok bool) {
 	in := Reader{Rest: a.Payload}
 	t := NodeTime{Logged: in.Fixed(8), Trusted: in.Fixed(8), Wall: in.Fixed(8), LastPeer: base.StoreID(in.Fixed(8))}
-	if len(in.Rest) > 0 {
-		t.Ceiling, t.Visible = in.Fixed(8), in.Fixed(8)
-	}
+	t.Ceiling, t.Visible = in.Fixed(8), in.Fixed(8)
 	return t, a.Code == OK && in.Err == nil
 }
 
@@ -178,6 +173,9 @@ func ProbeOp(withFloor bool) Op {
 	}
 	return op
 }
+
+// ReadSlack is by how much a reader may raise a version that a node has given it. Nodes trust such a version too.
+const ReadSlack = 1<<7 - 1
 
 // NoChange is above all versions.
 const NoChange = math.MaxUint64

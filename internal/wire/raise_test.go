@@ -31,7 +31,7 @@ func entryOf(stamp uint64, ops ...Op) []byte {
 }
 
 var (
-	sampleTime  = NodeTime{Logged: 0x1112131415161718, Trusted: 0x2122232425262728, Wall: 0x3132333435363738, LastPeer: 0x41}
+	sampleTime  = NodeTime{Logged: 0x1112131415161718, Trusted: 0x2122232425262728, Wall: 0x3132333435363738, LastPeer: 0x41, Ceiling: 0x51, Visible: 0x61}
 	sampleProbe = Probe{Settled: 0x11, High: 0x21, Logged: 0x3132333435363738, Due: 0x41}
 )
 
