@@ -207,8 +207,10 @@ func (f *follower) reserve(ctx context.Context, pool *pool, bytes int) (r *room)
 	}
 	f.starving.Add(1) // so that nobody joins
 	defer f.starving.Add(-1)
-	pool.addWaiters(address, 1)
-	defer pool.addWaiters(address, -1)
+	if isOwnFault := r.principal == "" && address != "" && pool.Account(address).HoldsMost(); !isOwnFault {
+		pool.addWaiters(address, 1)
+		defer pool.addWaiters(address, -1)
+	}
 	f.locked(ctx, func() { f.keepOnlyLocked(r.principal) })
 	if r.wait(ctx, bytes, stallAfter) {
 		return r

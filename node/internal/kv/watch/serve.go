@@ -30,7 +30,7 @@ const (
 
 var (
 	errTooSlow  = status.Errorf(codes.Unavailable, "the watcher has read nothing for %s: resume from the last cursor", sendTimeout)
-	errInTheWay = status.Error(codes.Unavailable, "the watcher has stopped reading, and others need its memory: resume from the last cursor")
+	errInTheWay = status.Error(codes.Unavailable, "the watcher reads too slowly, and others need its memory: resume from the last cursor")
 )
 
 // Caller is who watches.
