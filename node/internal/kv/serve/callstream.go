@@ -127,6 +127,20 @@ func (st *callStream) read() error {
 	}
 }
 
+func (st *callStream) cancelAll(ids []uint64) {
+	if len(ids) == 0 {
+		return
+	}
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for _, id := range ids {
+		if c := st.mu.open[id]; c != nil {
+			c.cancelled = true
+			c.cancel()
+		}
+	}
+}
+
 func (st *callStream) takeRequest(req *pb.CallsRequest) error {
 	arrived := time.Now()
 	switch n := len(req.Authorization); {
@@ -138,17 +152,13 @@ func (st *callStream) takeRequest(req *pb.CallsRequest) error {
 	if seen := req.Seen; seen != nil && st.cfg.Callers.MayCall(st.caller.Load().normal) {
 		st.m.observe(wire.Seen{Version: seen.Version, Issuer: seen.Issuer}, rpc.ClassClient)
 	}
+	st.cancelAll(req.Cancel) // the new calls may need their room
 	refused, err := st.beginAll(req, arrived)
 	if err != nil {
 		return err
 	}
+	st.cancelAll(req.Cancel) // it may name those
 	st.mu.Lock()
-	for _, id := range req.Cancel {
-		if c := st.mu.open[id]; c != nil {
-			c.cancelled = true
-			c.cancel()
-		}
-	}
 	st.mu.describe = st.mu.describe || req.Describe
 	st.mu.Unlock()
 	if req.Describe {
