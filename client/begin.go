@@ -23,7 +23,7 @@ type Transaction struct{ *Txn }
 func (db *DB) Begin(ctx context.Context) (*Transaction, error) { return db.All().Begin(ctx) }
 
 // Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes two
-// or three round trips. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
+// round trips, and up to two more during writes or after an election. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
 //
 // A caller that may read only a part of the Range gets its version with its first read instead.
 func (r *Range) Begin(ctx context.Context) (*Transaction, error) {

@@ -33,8 +33,8 @@ func (s *Store) NoteEntry(data []byte) {
 	}
 }
 
-// RaiseFloor gives the entries of all shards versions above one from now on, as long as this process leads them. No read relies on that.
-// It keeps a shard whose clock is behind from writing into the past of a reader that has not come to it yet.
+// RaiseFloor gives the entries of all shards versions above one from now on, as long as this process leads them. The rows that a
+// read returns do not depend on that, but the order of writes does (T24, T25).
 func (s *Store) RaiseFloor(version uint64) { raise(&s.floor, version) }
 
 // Visible raises the floor to a version. It returns the highest version up to that, such that no read that begins later misses a write
