@@ -24,13 +24,21 @@ func (l *leader) commit() {
 			l.finish(r, answerOf(refused))
 		case w.profile.versions:
 			l.appendEntry(r)
-			w.after(w.upTo(w.oneOf(3, 3, 20)), func() { l.applyFirst(min(1, len(l.log))) })
+			w.after(w.flightTime(), func() { l.applyFirst(min(1, len(l.log))) })
 		default:
 			l.appendEntry(r)
 			l.applyNext()
 		}
 	}
 	l.advance()
+}
+
+// flightTime returns how long an entry takes to commit.
+func (w *world) flightTime() int {
+	if w.profile.slowLog > 0 && w.fault(w.profile.slowLog) {
+		return w.upTo(120)
+	}
+	return w.upTo(w.oneOf(3, 3, 20))
 }
 
 func (l *leader) appendEntry(r *request) {

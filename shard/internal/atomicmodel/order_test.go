@@ -15,7 +15,6 @@ func (p *profile) forOrder(seed int) {
 			election: p.election, reshape: p.reshape,
 		}
 	}
-	p.storeFloors = true
 	p.habits = [][]habit{
 		{(*client).put, (*client).putTwo, (*client).updateOne, (*client).scanOneState, (*client).readWithToken, (*client).multiGet},
 		{(*client).put, (*client).put, (*client).removeOne, (*client).putTwo, (*client).scanOneState, (*client).scanOneState},
@@ -24,6 +23,26 @@ func (p *profile) forOrder(seed int) {
 	}[seed%4]
 	// The oracle puts an intent into real time at its rechecks. T23 relies on another instant, that of its locks.
 	p.cheapCommits = seed%8 < 4 && seed%4 != 2
+
+	// Some cases need so many things at once that some walks are made for them.
+	switch seed % 16 {
+	case 2, 10: // a write overtakes one that stays in flight during both rounds of a Begin, and the clocks mostly agree
+		*p = profile{
+			keys: 3, clients: maxClients, queueLimit: 100, slowLog: 30, setback: 50,
+			habits: []habit{(*client).put, (*client).commitWithoutWrites},
+		}
+	case 4: // a leader with a slower clock takes over just after a probe
+		*p = profile{
+			keys: 2, clients: 3, queueLimit: 100, skew: sessionAhead, jump: 40, election: 40,
+			habits: []habit{(*client).put, (*client).readWithToken},
+		}
+	case 5: // all nodes restart between the pages of a scan
+		*p = profile{
+			keys: 3, clients: 3, queueLimit: 100, skew: sessionAhead, jump: 40, election: 40,
+			habits: []habit{(*client).put, (*client).scanOneState},
+		}
+	}
+	p.storeFloors = true
 }
 
 // observe takes the version that has come with a request.

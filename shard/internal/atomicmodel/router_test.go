@@ -34,6 +34,13 @@ func (n *node) cover(version int) { n.timestamp = max(n.timestamp, version) }
 
 func (n *node) jump(w *world) { n.skew = w.oneOf(-1, 1) * w.upTo(w.profile.skew) }
 
+// setBack makes the clock slow for a moment. Unlike a jump, that leaves no version ahead of the other clocks.
+func (n *node) setBack(w *world) {
+	const ticks = 50
+	n.skew -= ticks
+	w.after(w.upTo(20), func() { n.skew += ticks })
+}
+
 func (n *node) locate(w *world, key int) route {
 	if n.routes[key].leader == nil {
 		n.lookUp(w, key)

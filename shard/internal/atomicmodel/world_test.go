@@ -44,6 +44,8 @@ type profile struct {
 	loss, late                                  int
 	death, pause, slowReads                     int
 	reshape, election, jump, expiry, impatience int
+	// More percentages: of entries that stay in flight for long, and of the turns of disturb that set a clock back.
+	slowLog, setback int
 
 	// cheapCommits lets the clients ask for intents and group commits.
 	cheapCommits bool
@@ -197,6 +199,9 @@ func (w *world) disturb() {
 	}
 	if w.fault(w.profile.jump / 3) {
 		w.anyNode().jump(w)
+	}
+	if w.profile.setback > 0 && w.fault(w.profile.setback) {
+		w.anyNode().setBack(w)
 	}
 	if s := w.shardOf(w.anyKey()); w.fault(w.profile.expiry) && s.writable() { // as if it had too many records
 		st := s.nextState()
