@@ -272,7 +272,11 @@ func (c *client) confirm(page read, version int) bool {
 // multiGet reads the present rows. The last change of any is its version.
 func (c *client) multiGet() {
 	w := c.w
-	keys, acknowledged := only(w.anyKey())|only(w.anyKey())|only(w.anyKey()), w.oracle.acknowledged
+	acknowledged := w.oracle.acknowledged
+	var keys keySet
+	for range 3 {
+		keys |= only(w.anyKey())
+	}
 	var gets []read
 	for k := range keys.all() {
 		get := c.readPresent(only(k), false, 0)
