@@ -105,6 +105,7 @@ class Task:
             self._run()
         finally:
             self._finish()
+            threading.current_thread()  # a greenlet survives a fork, but must register again before it can end
 
     def _finish(self) -> None:
         del self._run
