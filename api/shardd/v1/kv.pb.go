@@ -139,8 +139,7 @@ type BeginRequest struct {
 	CallerRenews bool `protobuf:"varint,5,opt,name=caller_renews,json=callerRenews,proto3" json:"caller_renews,omitempty"`
 	// If above 0, begin at the version that another Begin has returned, for example in another process. Both then see the same
 	// state, and each renews and releases its own token. Keep the other state until this call has returned, or its history may
-	// be lost. A read at a version that lies in the future fails with INVALID_ARGUMENT. A row that had just expired at the other
-	// Begin, and was not removed yet, may be absent from one of the two states only.
+	// be lost. A read at a version that lies in the future fails with INVALID_ARGUMENT.
 	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

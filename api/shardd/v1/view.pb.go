@@ -1519,8 +1519,10 @@ func (x *PinShardsRequest) GetLeadersCopied() bool {
 }
 
 type PinShardsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ShardIds      []uint64               `protobuf:"varint,1,rep,packed,name=shard_ids,json=shardIds,proto3" json:"shard_ids,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	ShardIds []uint64               `protobuf:"varint,1,rep,packed,name=shard_ids,json=shardIds,proto3" json:"shard_ids,omitempty"`
+	// The node heeds ViewPlan.due. One of 0.7.0 does not.
+	HeedsDue      bool `protobuf:"varint,2,opt,name=heeds_due,json=heedsDue,proto3" json:"heeds_due,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1560,6 +1562,13 @@ func (x *PinShardsResponse) GetShardIds() []uint64 {
 		return x.ShardIds
 	}
 	return nil
+}
+
+func (x *PinShardsResponse) GetHeedsDue() bool {
+	if x != nil {
+		return x.HeedsDue
+	}
+	return false
 }
 
 type ReleaseShardsRequest struct {
@@ -2865,9 +2874,10 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
 	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1c\n" +
 	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12%\n" +
-	"\x0eleaders_copied\x18\x05 \x01(\bR\rleadersCopiedJ\x04\b\x04\x10\x05\"0\n" +
+	"\x0eleaders_copied\x18\x05 \x01(\bR\rleadersCopiedJ\x04\b\x04\x10\x05\"M\n" +
 	"\x11PinShardsResponse\x12\x1b\n" +
-	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\";\n" +
+	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\x12\x1b\n" +
+	"\theeds_due\x18\x02 \x01(\bR\bheedsDue\";\n" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewIdJ\x04\b\x02\x10\x03J\x04\b\x03\x10\x04\"0\n" +
 	"\x15ReleaseShardsResponse\x12\x17\n" +

@@ -245,7 +245,7 @@ func (s *Service) PinShards(_ context.Context, req *pb.PinShardsRequest) (*pb.Pi
 		_ = data.Close() // the refusal is the error to report
 		return nil, err
 	}
-	resp := &pb.PinShardsResponse{}
+	resp := &pb.PinShardsResponse{HeedsDue: true}
 	for _, id := range pinned {
 		resp.ShardIds = append(resp.ShardIds, uint64(id))
 	}

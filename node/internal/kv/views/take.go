@@ -308,6 +308,9 @@ func (t *try) awaitPins(ctx context.Context) error {
 
 func (t *try) takePin(r longjob.Reply[pb.PinShardsResponse]) {
 	pinned := r.Resp.GetShardIds()
+	if len(pinned) > 0 && !r.Resp.HeedsDue { // all copies must have the same rows
+		t.due = 0
+	}
 	slices.Sort(pinned)
 	for _, asked := range t.pinning[r.Node] {
 		ok := len(pinned) == len(t.pinning[r.Node])
