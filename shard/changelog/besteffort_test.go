@@ -73,7 +73,7 @@ func testLeavesTheDisk(t *testing.T, bestEffort bool) {
 		var limit uint64
 		for i := range uint64(100) {
 			if i == 8 {
-				limit = 3 * s.engine.KeptBytes()
+				limit = 5 * s.engine.KeptBytes()
 				s.mu.Lock()
 				s.cfg.DiskLimit = limit
 				s.mu.Unlock()
@@ -87,7 +87,7 @@ func testLeavesTheDisk(t *testing.T, bestEffort bool) {
 			}
 		}
 		s.want(allRows(), open.Version, readable)
-		s.want(allRows(), o.version-40, wire.LossDiskLimit)
+		s.want(allRows(), o.version-55, wire.LossDiskLimit) // within its minute, but older than the last purge and the window
 	})
 }
 
