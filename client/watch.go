@@ -185,7 +185,6 @@ func (w *watch) run(ctx context.Context) error {
 	for silence := watchSilence; ; ctxutil.Sleep(ctx, min(viewPause+time.Since(w.quietSince)/10, time.Second)) {
 		addrs := db.nodes.candidates()
 		w.preferLeader(ctx, addrs)
-		var tooOld error // one node may not have heard of an upgrade yet
 		var refused refusals
 		for i, addr := range addrs {
 			before := w.quietSince
@@ -204,11 +203,8 @@ func (w *watch) run(ctx context.Context) error {
 				return ErrClosed
 			}
 			refused.note(addr, err)
-			old := status.Code(err) == codes.FailedPrecondition
 			final, err := watchError(err)
-			if old {
-				tooOld = err
-			} else if final {
+			if final {
 				return err
 			}
 			db.nodes.rank(addrs, len(addrs), map[int]bool{i: true})
@@ -220,9 +216,6 @@ func (w *watch) run(ctx context.Context) error {
 		}
 		if err := refused.denial(len(addrs)); err != nil {
 			return err
-		}
-		if tooOld != nil && w.cursor.Cluster == (feed.Cursor{}).Cluster { // no node has ever served it
-			return tooOld
 		}
 	}
 }

@@ -33,7 +33,7 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node batches are run. All fields but Gate and Registerer are required.
+// Config says for which node batches are run. All fields but Registerer are required.
 type Config struct {
 	Node       base.StoreID
 	Store      *shard.Store
