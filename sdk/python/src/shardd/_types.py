@@ -131,8 +131,7 @@ Hook = Callable[[Call], Done | None]
 EventKind = Literal["row", "put", "delete", "expire", "delete_range", "reset", "mark", "progress", "stalled"]
 
 
-@dataclass(frozen=True, slots=True)
-class Event:
+class Event(NamedTuple):
     """One event of a watch or feed.
 
     row, put: the initial value of key, or a new one.
