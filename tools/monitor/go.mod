@@ -3,7 +3,7 @@ module github.com/shardd/shardd/tools/monitor
 go 1.27.0
 
 require (
-	github.com/prometheus/prometheus v0.317.0
+	github.com/prometheus/prometheus v0.317.1
 	go.yaml.in/yaml/v3 v3.0.6
 )
 
