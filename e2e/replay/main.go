@@ -30,7 +30,16 @@ func run() error {
 	flag.StringVar(&c.Test, "test", replay.DefaultTest, "the full name of the test or subtest")
 	runs := flag.Int("runs", 1, "run each seed this many times, and compare the runs")
 	minutes := flag.String("minutes", "", "search new seeds for this long, instead of running the seeds in the arguments")
+	overlayDir := flag.String("overlay", "", "only write the patches into this directory, and print GOROOT and the file for go's flag -overlay")
 	flag.Parse()
+
+	if *overlayDir != "" {
+		goroot, overlay, err := replay.Overlay(*overlayDir)
+		if err == nil {
+			fmt.Printf("%s\n%s\n", goroot, overlay)
+		}
+		return err
+	}
 
 	var cases []replay.Case
 	for _, arg := range flag.Args() {

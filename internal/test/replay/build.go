@@ -40,23 +40,12 @@ func Build(pkg, binary string, edits ...Edit) error {
 	if err != nil {
 		return err
 	}
-	tc, err := findToolchain()
-	if err != nil {
-		return err
-	}
-	if err := tc.leaveModuleCache(); err != nil {
-		return fmt.Errorf("copy %s out of the module cache: %w", tc.GOVERSION, err)
-	}
-	sources, err := tc.patchedSources(edits)
-	if err != nil {
-		return err
-	}
 	dir, err := os.MkdirTemp("", "shardd-overlay-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	overlay, err := writeOverlay(dir, sources)
+	tc, overlay, err := prepare(dir, edits)
 	if err != nil {
 		return err
 	}
@@ -69,6 +58,33 @@ func Build(pkg, binary string, edits ...Edit) error {
 		return fmt.Errorf("build %s with the patched runtime of %s: %w\n%s", pkg, tc.GOVERSION, err, out)
 	}
 	return nil
+}
+
+// Overlay writes the patches into dir, for other go commands. It returns the value of GOROOT, and the file for the flag -overlay.
+// The patches do nothing unless SHARDD_SEED is set, so all builds of a CI run can share the compiled packages of the simulator.
+func Overlay(dir string) (goroot, overlay string, err error) {
+	tc, overlay, err := prepare(dir, nil)
+	if err != nil {
+		return "", "", err
+	}
+	return tc.GOROOT, overlay, nil
+}
+
+// prepare returns a toolchain that takes overlays, and writes one with the patches and the edits into dir.
+func prepare(dir string, edits []Edit) (tc *toolchain, overlay string, err error) {
+	tc, err = findToolchain()
+	if err != nil {
+		return nil, "", err
+	}
+	if err := tc.leaveModuleCache(); err != nil {
+		return nil, "", fmt.Errorf("copy %s out of the module cache: %w", tc.GOVERSION, err)
+	}
+	sources, err := tc.patchedSources(edits)
+	if err != nil {
+		return nil, "", err
+	}
+	overlay, err = writeOverlay(dir, sources)
+	return tc, overlay, err
 }
 
 // toolchain has the variables of go env.

@@ -81,8 +81,8 @@ func goEdits() []Edit {
 func moduleEdits() []Edit {
 	return []Edit{
 		{"internal/test/replay/run.go", "const Patched = false", "const Patched = true"},
-		{"internal/clock/clock.go", "time.Now().Add(-exactBoot())", "time.Now()"},
-		{"node/usage.go", "&u); err != nil", "&u); err != nil || true"},
-		{"node/usage.go", "s[0].Value.Uint64()", "0"},
+		{"internal/clock/clock.go", `import "time"`, `import ("runtime"; "time"); func init() { if runtime.Replaying() { began = time.Now() } }`},
+		after("node/usage.go", "func cpuMS() uint64 {", "if runtime.Replaying() { return 0 }"),
+		after("node/usage.go", "func heapBytes() uint64 {", "if runtime.Replaying() { return 0 }"),
 	}
 }
