@@ -109,9 +109,9 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 		return err
 	}
 	if f.space != nil && takesSpace(name) {
-		room := f.space.Open()
-		defer room.Release()
-		if err := room.Reserve(freespace.Foreign, uint64(len(data))); err != nil {
+		reservation := f.space.Open()
+		defer reservation.Release()
+		if err := reservation.Reserve(freespace.Foreign, uint64(len(data))); err != nil {
 			return fmt.Errorf("backup-dir is on the disk of the data directory, and must leave the space that writes need: %w", err)
 		}
 	}

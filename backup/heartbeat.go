@@ -14,8 +14,8 @@ import (
 
 const (
 	heartbeatPrefix, heartbeatSuffix = "alive-", ".tmp"
-	// heartbeatLife outlasts the retries of a job that cannot reach the destination.
-	heartbeatLife = 15 * time.Minute
+	// heartbeatLifetime outlasts the retries of a job that cannot reach the destination.
+	heartbeatLifetime = 15 * time.Minute
 )
 
 // ErrBusy says that garbage cannot be told from the files that a running backup needs.
@@ -32,7 +32,7 @@ func Heartbeats(ctx context.Context, s Storage, id string, now time.Time) (names
 	entries, err := s.List(ctx, id)
 	for _, e := range entries {
 		text, found := strings.CutPrefix(e.Name, heartbeatPrefix)
-		if at, err := ParseID(strings.TrimSuffix(text, heartbeatSuffix)); found && err == nil && now.Sub(at).Abs() < heartbeatLife {
+		if at, err := ParseID(strings.TrimSuffix(text, heartbeatSuffix)); found && err == nil && now.Sub(at).Abs() < heartbeatLifetime {
 			names = append(names, id+"/"+e.Name)
 		}
 	}
@@ -41,8 +41,8 @@ func Heartbeats(ctx context.Context, s Storage, id string, now time.Time) (names
 
 // checkAbandoned fails with ErrBusy if a backup that had no manifest a moment ago is running, or has finished since.
 func checkAbandoned(ctx context.Context, s Storage, id string, now time.Time) error {
-	beats, err := Heartbeats(ctx, s, id, now)
-	if err == nil && len(beats) == 0 {
+	heartbeats, err := Heartbeats(ctx, s, id, now)
+	if err == nil && len(heartbeats) == 0 {
 		if _, err = ReadManifest(ctx, s, id); errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}

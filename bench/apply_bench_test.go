@@ -29,8 +29,8 @@ func BenchmarkApply(b *testing.B) {
 						entries[i] = onlyIfAbsent(b, entries[i])
 					}
 				}
-				answers := 0
-				sink := func(int, int, uint64, wire.Answer) { answers++ }
+				responses := 0
+				sink := func(int, int, uint64, wire.Response) { responses++ }
 				b.SetBytes(int64(len(entries[0].Data)))
 				b.ReportAllocs()
 				index := uint64(engine.InitialIndex)
@@ -49,8 +49,8 @@ func BenchmarkApply(b *testing.B) {
 					}
 					batch.Close()
 				}
-				if answers != n*writes {
-					b.Fatalf("%d answers for %d writes", answers, n*writes)
+				if responses != n*writes {
+					b.Fatalf("%d answers for %d writes", responses, n*writes)
 				}
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(n*writes), "ns/write")
 			})

@@ -62,7 +62,7 @@ func benchValueOf(r *rand.Rand) []byte {
 
 // benchEntry is a log entry of writes to shard i of count.
 func benchEntry(r *rand.Rand, i, count, writes int, index uint64) raftpb.Entry {
-	h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(writes), Proposal: index, Stamp: index << 20}
+	h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(writes), Proposal: index, Timestamp: index << 20}
 	data := h.Append(make([]byte, 0, wire.EntryHeaderSize+writes*(benchValue+wire.HeaderSize+8)))
 	for range writes {
 		op := benchPut(r, i, count, benchValueOf(r))

@@ -105,13 +105,13 @@ func startTrio(b *testing.B, shards int) *trio {
 	return t
 }
 
-// answered is one client's place for the answer to its request.
-type answered chan wire.Answer
+// responseChan is one client's place for the answer to its request.
+type responseChan chan wire.Response
 
-func (a answered) Complete(_ uint64, answer wire.Answer) { a <- answer }
+func (a responseChan) Complete(_ uint64, response wire.Response) { a <- response }
 
 // put writes one record and waits until it is durable on a quorum and applied.
-func (t *trio) put(r *rand.Rand, buf, value []byte, done answered) ([]byte, error) {
+func (t *trio) put(r *rand.Rand, buf, value []byte, done responseChan) ([]byte, error) {
 	shards := len(t.leaders)
 	i := r.IntN(shards)
 	op := benchPut(r, i, shards, value)
@@ -120,12 +120,12 @@ func (t *trio) put(r *rand.Rand, buf, value []byte, done answered) ([]byte, erro
 	for deadline := time.Now().Add(10 * time.Second); ; {
 		leader := t.stores[t.leaders[i].Load()-1]
 		leader.Write([]shard.WriteRequest{{Shard: op.Shard, Version: op.Version, Raw: buf, Waiter: done}})
-		a := <-done
-		if a.Code == wire.OK {
+		resp := <-done
+		if resp.Code == wire.OK {
 			return buf, nil
 		}
-		if time.Now().After(deadline) || a.Code != wire.NotLeader && a.Code != wire.Busy {
-			return nil, fmt.Errorf("write to %s: code %d %s", op.Shard, a.Code, a.Payload)
+		if time.Now().After(deadline) || resp.Code != wire.NotLeader && resp.Code != wire.Busy {
+			return nil, fmt.Errorf("write to %s: code %d %s", op.Shard, resp.Code, resp.Payload)
 		}
 	}
 }
@@ -165,7 +165,7 @@ func BenchmarkPass(b *testing.B) {
 				for c := range clients {
 					running.Go(func() {
 						r := rand.New(rand.NewPCG(1, uint64(c)))
-						value, done := benchValueOf(r), make(answered, 1)
+						value, done := benchValueOf(r), make(responseChan, 1)
 						var buf []byte
 						var err error
 						for next.Add(1) <= int64(b.N) {

@@ -33,14 +33,14 @@ type lone struct {
 	*shard.Store
 	shards int
 	open   int // requests without an answer
-	failed wire.Answer
+	failed wire.Response
 }
 
 // Complete implements shard.Waiter.
-func (l *lone) Complete(_ uint64, a wire.Answer) {
+func (l *lone) Complete(_ uint64, resp wire.Response) {
 	l.open--
-	if a.Code != wire.OK {
-		l.failed = a
+	if resp.Code != wire.OK {
+		l.failed = resp
 	}
 }
 

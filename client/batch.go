@@ -89,12 +89,12 @@ func (b *Batch) append(s *wire.Sub) *Batch {
 // 1,024 shards. If a condition does not hold, Batch writes nothing and fails with ErrConflict. If conditions fail in several
 // shards, the ConflictError may name any one of those conditions.
 func (r *Range) Batch(ctx context.Context, b *Batch) (version uint64, err error) {
-	a, err := r.run(ctx, "batch", nil, b)
-	return a.Arg, err
+	resp, err := r.run(ctx, "batch", nil, b)
+	return resp.Arg, err
 }
 
 // run runs a batch under the name of an operation. Mistakes in it are reported for key.
-func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none wire.Answer, err error) {
+func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none wire.Response, err error) {
 	ctx, ob := r.db.observer.start(ctx, op)
 	defer ob.end(&err)
 	if b.err != nil {
@@ -125,14 +125,14 @@ func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none 
 	if b.returnValue {
 		o.Flags = wire.FlagReturnValue
 	}
-	a, trace, err := r.db.do(ctx, o)
+	resp, trace, err := r.db.do(ctx, o)
 	switch {
 	case err != nil:
 		return none, writeError(op, first, o.Value, err)
-	case a.Code == wire.ConditionFailed:
-		return none, resultError(op, keyOfStep(first), trace, r.failure(ctx, b, &a))
+	case resp.Code == wire.ConditionFailed:
+		return none, resultError(op, keyOfStep(first), trace, r.failure(ctx, b, &resp))
 	}
-	b.versions.set(a.Arg)
-	b.stamped.deliver(o.Value, a.Arg)
-	return a, nil
+	b.versions.set(resp.Arg)
+	b.stamped.deliver(o.Value, resp.Arg)
+	return resp, nil
 }

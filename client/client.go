@@ -229,9 +229,9 @@ func (db *DB) newRange(lo, hi []byte) *Range {
 }
 
 // do runs one routed operation.
-func (db *DB) do(ctx context.Context, op wire.Op) (wire.Answer, router.Trace, error) {
+func (db *DB) do(ctx context.Context, op wire.Op) (wire.Response, router.Trace, error) {
 	if db.closed.Load() {
-		return wire.Answer{}, router.Trace{}, ErrClosed
+		return wire.Response{}, router.Trace{}, ErrClosed
 	}
 	return db.router.DoTraced(ctx, op)
 }

@@ -183,7 +183,7 @@ func (n *fakeNode) serve(class rpc.Class, s *rpc.Stream) error {
 				return nil
 			}
 			n.frames.Add(1)
-			if err := s.Send(n.answer(f)); err != nil {
+			if err := s.Send(n.respond(f)); err != nil {
 				return err
 			}
 		case <-broken:
@@ -202,7 +202,7 @@ func (n *fakeNode) breakStreams() {
 	}
 }
 
-func (n *fakeNode) answer(frame []byte) []byte {
+func (n *fakeNode) respond(frame []byte) []byte {
 	out := rpc.GetBuffer(1 << 10)
 	var op wire.Op
 	for len(frame) > 0 {
@@ -220,54 +220,54 @@ func (n *fakeNode) answer(frame []byte) []byte {
 			continue
 		}
 		n.mu.Lock()
-		a := n.runLocked(&op)
+		resp := n.runLocked(&op)
 		n.mu.Unlock()
-		a.Req = op.Req
-		out = a.Append(out)
+		resp.Req = op.Req
+		out = resp.Append(out)
 	}
 	return out
 }
 
-func (n *fakeNode) runLocked(op *wire.Op) wire.Answer {
+func (n *fakeNode) runLocked(op *wire.Op) wire.Response {
 	for _, d := range n.shards {
 		if d.Shard != op.Shard {
 			continue
 		}
 		if d.Epoch.Version != op.Version || !d.Contains(op.Key) {
-			return wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, n.shards...)}
+			return wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, n.shards...)}
 		}
 		if err := op.Validate(); err != nil {
-			return wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}
+			return wire.Response{Code: wire.Invalid, Payload: []byte(err.Error())}
 		}
 		if n.leader != 0 {
-			return wire.Answer{Code: wire.NotLeader, Arg: n.leader, Version: op.Version}
+			return wire.Response{Code: wire.NotLeader, Arg: n.leader, Version: op.Version}
 		}
-		a := n.applyLocked(op)
+		resp := n.applyLocked(op)
 		if op.Past == wire.PastProbe {
-			a = wire.Answer{Payload: wire.Probe{Settled: n.version, High: n.version, Logged: n.version}.Encode()}
-		} else if op.Code.IsRead() && op.Flags&wire.FlagStamps != 0 { // no test writes while it reads, so the present will do
-			a.Payload = wire.Stamps{Before: n.version}.Append(slices.Clip(a.Payload))
+			resp = wire.Response{Payload: wire.Probe{Settled: n.version, High: n.version, Logged: n.version}.Encode()}
+		} else if op.Code.IsRead() && op.Flags&wire.FlagTimestamps != 0 { // no test writes while it reads, so the present will do
+			resp.Payload = wire.Timestamps{Before: n.version}.Append(slices.Clip(resp.Payload))
 		}
-		a.Version = d.Epoch.Version
-		return a
+		resp.Version = d.Epoch.Version
+		return resp
 	}
-	return wire.Answer{Code: wire.ShardNotFound}
+	return wire.Response{Code: wire.ShardNotFound}
 }
 
-func (n *fakeNode) applyLocked(op *wire.Op) wire.Answer {
+func (n *fakeNode) applyLocked(op *wire.Op) wire.Response {
 	have := n.rows[string(op.Key)]
 	if op.Code.IsWrite() && op.Flags&wire.FlagIfVersion != 0 && have.Version != op.Arg {
-		return wire.Answer{Code: wire.ConditionFailed, Arg: have.Version, Payload: []byte{0, 0, 0, 0}}
+		return wire.Response{Code: wire.ConditionFailed, Arg: have.Version, Payload: []byte{0, 0, 0, 0}}
 	}
 	switch op.Code {
 	case wire.OpGet:
 		if !have.Exists() {
-			return wire.Answer{Code: wire.NotFound}
+			return wire.Response{Code: wire.NotFound}
 		}
 		if op.Flags&wire.FlagExpiry != 0 {
-			return wire.Answer{Arg: have.Version, Payload: slices.Concat(have.Bytes, make([]byte, 8))}
+			return wire.Response{Arg: have.Version, Payload: slices.Concat(have.Bytes, make([]byte, 8))}
 		}
-		return wire.Answer{Arg: have.Version, Payload: have.Bytes}
+		return wire.Response{Arg: have.Version, Payload: have.Bytes}
 	case wire.OpScan:
 		return n.scanLocked(op)
 	case wire.OpBatch:
@@ -275,7 +275,7 @@ func (n *fakeNode) applyLocked(op *wire.Op) wire.Answer {
 	}
 	n.version++
 	n.writeLocked(op.Code, op.Key, op.Value)
-	return wire.Answer{Arg: n.version}
+	return wire.Response{Arg: n.version}
 }
 
 func (n *fakeNode) writeLocked(code wire.OpCode, key, value []byte) {
@@ -293,7 +293,7 @@ func (n *fakeNode) writeLocked(code wire.OpCode, key, value []byte) {
 	}
 }
 
-func (n *fakeNode) batchLocked(steps []byte) wire.Answer {
+func (n *fakeNode) batchLocked(steps []byte) wire.Response {
 	var s wire.Sub
 	for i, b := 0, steps; len(b) > 0; i++ {
 		b, _ = wire.DecodeSub(b, &s)
@@ -302,7 +302,7 @@ func (n *fakeNode) batchLocked(steps []byte) wire.Answer {
 			s.Code == wire.OpCheckVersion && have.Version != s.Arg ||
 			s.Code == wire.OpCheckValue && (!have.Exists() || !bytes.Equal(have.Bytes, s.Value))
 		if failed {
-			return wire.Answer{
+			return wire.Response{
 				Code: wire.ConditionFailed, Arg: have.Version, Payload: binary.BigEndian.AppendUint32(nil, uint32(i)),
 			}
 		}
@@ -312,10 +312,10 @@ func (n *fakeNode) batchLocked(steps []byte) wire.Answer {
 		b, _ = wire.DecodeSub(b, &s)
 		n.writeLocked(s.Code, s.Key, s.Value)
 	}
-	return wire.Answer{Arg: n.version}
+	return wire.Response{Arg: n.version}
 }
 
-func (n *fakeNode) scanLocked(op *wire.Op) (a wire.Answer) {
+func (n *fakeNode) scanLocked(op *wire.Op) (resp wire.Response) {
 	var keys []string
 	for k := range n.rows {
 		if k >= string(op.Key) && k < string(op.Value) {
@@ -333,11 +333,11 @@ func (n *fakeNode) scanLocked(op *wire.Op) (a wire.Answer) {
 		if op.Flags&wire.FlagKeysOnly != 0 {
 			row.Value = nil
 		}
-		a.Payload = row.Append(a.Payload)
-		if (maxRows > 0 && i+1 >= int(maxRows) || len(a.Payload) >= int(maxBytes)) && i+1 < len(keys) {
-			a.Flags = wire.FlagMore
+		resp.Payload = row.Append(resp.Payload)
+		if (maxRows > 0 && i+1 >= int(maxRows) || len(resp.Payload) >= int(maxBytes)) && i+1 < len(keys) {
+			resp.Flags = wire.FlagMore
 			break
 		}
 	}
-	return a
+	return resp
 }

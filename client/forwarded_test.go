@@ -81,9 +81,9 @@ func TestAClientBehindForwardedPortsIsServedOrTold(t *testing.T) {
 			return db
 		}
 		read := func(db *client.DB) error {
-			try, cancel := context.WithTimeout(ctx, time.Second)
+			attempt, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()
-			_, err := db.All().Get(try, []byte("a"))
+			_, err := db.All().Get(attempt, []byte("a"))
 			return err
 		}
 		told := make(warnings, 3)

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// lookupTry bounds one node's time to answer a look-up.
-	lookupTry = time.Second
+	// lookupAttemptTimeout bounds one node's time to answer a look-up.
+	lookupAttemptTimeout = time.Second
 	// lookupHedge is how long a node may take over a look-up before the next one is asked beside it; it doubles with each,
 	// so that a cluster without a meta leader is not asked node by node at once.
 	lookupHedge = 50 * time.Millisecond

@@ -17,7 +17,7 @@ func blackHole(t *testing.T, nw network) string { return nw.listen(t).Addr().Str
 func TestAnEndpointThatHangsCostsALookUpLittle(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		n := startFake(t)
-		ctx, cancel := context.WithTimeout(t.Context(), 800*time.Millisecond) // below lookupTry
+		ctx, cancel := context.WithTimeout(t.Context(), 800*time.Millisecond) // below lookupAttemptTimeout
 		defer cancel()
 		db, err := n.net.open(ctx, []string{blackHole(t, n.net), blackHole(t, n.net), n.addr})
 		if err != nil {

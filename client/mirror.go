@@ -66,15 +66,15 @@ func (r mirrorRow) value() Value {
 // Mirror reads all rows of the Range and returns a copy that follows their changes. ctx applies only to this call. If ctx has no
 // deadline, the call takes as long as reading the rows takes, but fails if the watch stalls. The caller must Close the Mirror.
 func (r *Range) Mirror(ctx context.Context) (*Mirror, error) {
-	life, end := context.WithCancelCause(context.WithoutCancel(ctx))
+	lifetime, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	m := &Mirror{r: r, end: end, done: make(chan struct{}), subscribers: make(map[chan struct{}]func() bool)}
 	m.rows = btree.NewG(32, func(a, b mirrorRow) bool { return bytes.Compare(a.key(), b.key()) < 0 })
 	go func() {
 		defer close(m.done)
 		defer m.endSubscriptions()
-		for ev, err := range r.Watch(life, ResetIfLost()) {
-			if err != nil && life.Err() != nil {
-				err = context.Cause(life)
+		for ev, err := range r.Watch(lifetime, ResetIfLost()) {
+			if err != nil && lifetime.Err() != nil {
+				err = context.Cause(lifetime)
 			}
 			m.apply(&ev, err)
 		}

@@ -100,7 +100,7 @@ func expiryOf(t time.Time) uint64 {
 	if t.IsZero() {
 		return 0
 	}
-	return max(1, wire.StampAt(t))
+	return max(1, wire.TimestampAt(t))
 }
 
 func expiresAt(expiry uint64) time.Time {
@@ -191,8 +191,8 @@ func (r *Range) PutWith(ctx context.Context, key, value []byte, opts ...WriteOpt
 	if len(opts) == 0 {
 		return r.Put(ctx, key, value)
 	}
-	a, err := r.run(ctx, "put", key, NewBatch().PutWith(key, value, opts...))
-	return a.Arg, err
+	resp, err := r.run(ctx, "put", key, NewBatch().PutWith(key, value, opts...))
+	return resp.Arg, err
 }
 
 // CompareAndSwapWith is CompareAndSwap with options.
@@ -201,8 +201,8 @@ func (r *Range) CompareAndSwapWith(ctx context.Context, key []byte, expect uint6
 		return r.CompareAndSwap(ctx, key, expect, value)
 	}
 	opts = append([]WriteOption{KeepTTL()}, opts...)
-	a, err := r.run(ctx, "compare-and-swap", key, NewBatch().IfVersion(key, expect).PutWith(key, value, opts...))
-	return a.Arg, err
+	resp, err := r.run(ctx, "compare-and-swap", key, NewBatch().IfVersion(key, expect).PutWith(key, value, opts...))
+	return resp.Arg, err
 }
 
 // DeleteWith is Delete with options, and returns the version of the deletion. A deletion has a version even if the key was absent.
@@ -210,72 +210,72 @@ func (r *Range) DeleteWith(ctx context.Context, key []byte, opts ...WriteOption)
 	if len(opts) == 0 {
 		return r.write(ctx, "delete", key, wire.Op{Code: wire.OpDelete})
 	}
-	a, err := r.run(ctx, "delete", key, NewBatch().modify(wire.OpDelete, key, nil, opts...))
-	return a.Arg, err
+	resp, err := r.run(ctx, "delete", key, NewBatch().modify(wire.OpDelete, key, nil, opts...))
+	return resp.Arg, err
 }
 
 // CompareAndDeleteWith is CompareAndDelete with options, and returns the version of the deletion.
 func (r *Range) CompareAndDeleteWith(ctx context.Context, key []byte, expect uint64, opts ...WriteOption) (version uint64, err error) {
-	a, err := r.run(ctx, "compare-and-delete", key, NewBatch().IfVersion(key, expect).modify(wire.OpDelete, key, nil, opts...))
-	return a.Arg, err
+	resp, err := r.run(ctx, "compare-and-delete", key, NewBatch().IfVersion(key, expect).modify(wire.OpDelete, key, nil, opts...))
+	return resp.Arg, err
 }
 
 // Touch makes a row expire ttl from now. It fails with ErrNotFound if the row is absent. Like any write, it gives the row a new
 // version.
 func (r *Range) Touch(ctx context.Context, key []byte, ttl time.Duration) (version uint64, err error) {
-	a, err := r.run(ctx, "touch", key, NewBatch().Touch(key, ttl))
+	resp, err := r.run(ctx, "touch", key, NewBatch().Touch(key, ttl))
 	if e, ok := errors.AsType[*OpError](err); ok && errors.Is(err, ErrConflict) {
 		e.Err = ErrNotFound
 	}
-	return a.Arg, err
+	return resp.Arg, err
 }
 
 // Add atomically adds n, which may be negative, to the number stored under a key, and returns the sum. It costs the same as a
 // Put, even when many clients add to the same key. Numbers are stored as decimal text, and an absent key is set to n. Add fails
 // with ErrInvalid if the value is not a number or the sum overflows. The option ReturnVersion gives the version of the row.
 func (r *Range) Add(ctx context.Context, key []byte, n int64, opts ...WriteOption) (int64, error) {
-	a, err := r.run(ctx, "add", key, NewBatch().Add(key, n, opts...))
-	return wire.NumberOf(a.Payload), err
+	resp, err := r.run(ctx, "add", key, NewBatch().Add(key, n, opts...))
+	return wire.NumberOf(resp.Payload), err
 }
 
 // Max stores the higher of n and the number under a key, and returns it. See Add.
 func (r *Range) Max(ctx context.Context, key []byte, n int64, opts ...WriteOption) (int64, error) {
-	a, err := r.run(ctx, "max", key, NewBatch().Max(key, n, opts...))
-	return wire.NumberOf(a.Payload), err
+	resp, err := r.run(ctx, "max", key, NewBatch().Max(key, n, opts...))
+	return wire.NumberOf(resp.Payload), err
 }
 
 // Min stores the lower of n and the number under a key, and returns it. See Add.
 func (r *Range) Min(ctx context.Context, key []byte, n int64, opts ...WriteOption) (int64, error) {
-	a, err := r.run(ctx, "min", key, NewBatch().Min(key, n, opts...))
-	return wire.NumberOf(a.Payload), err
+	resp, err := r.run(ctx, "min", key, NewBatch().Min(key, n, opts...))
+	return wire.NumberOf(resp.Payload), err
 }
 
 // Append adds bytes to the end of a value, and creates the row if it is absent. Each replica rewrites the whole value. Append
 // fails with ErrInvalid if the value would exceed 1 MiB.
 func (r *Range) Append(ctx context.Context, key, suffix []byte, opts ...WriteOption) (version uint64, err error) {
-	a, err := r.run(ctx, "append", key, NewBatch().Append(key, suffix, opts...))
-	return a.Arg, err
+	resp, err := r.run(ctx, "append", key, NewBatch().Append(key, suffix, opts...))
+	return resp.Arg, err
 }
 
 // PutIfGreater stores a value if the key is absent or its current value is lower according to bytes.Compare. Otherwise it fails
 // with ErrConflict. If each value starts with a fixed-width timestamp, the latest value wins regardless of the order in which
 // the writes arrive.
 func (r *Range) PutIfGreater(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
-	a, err := r.run(ctx, "put-if-greater", key, NewBatch().PutIfGreater(key, value, opts...))
-	return a.Arg, err
+	resp, err := r.run(ctx, "put-if-greater", key, NewBatch().PutIfGreater(key, value, opts...))
+	return resp.Arg, err
 }
 
 // failure returns the error for a step of b that has failed.
-func (r *Range) failure(ctx context.Context, b *Batch, a *wire.Answer) error {
-	f := wire.FailureOf(a.Payload)
+func (r *Range) failure(ctx context.Context, b *Batch, resp *wire.Response) error {
+	f := wire.FailureOf(resp.Payload)
 	if f.Cause != wire.CauseCondition && b.count == 1 {
 		return fmt.Errorf("%s: %w", f.Cause, ErrInvalid)
 	} else if f.Cause != wire.CauseCondition {
 		return fmt.Errorf("key %q: %s: %w", shorten(wire.KeyOfStep(b.steps, f.Step)[1:]), f.Cause, ErrInvalid)
 	}
-	c := &ConflictError{Step: int(f.Step), Version: a.Arg}
+	c := &ConflictError{Step: int(f.Step), Version: resp.Arg}
 	if b.returnValue {
-		if row, err := r.db.router.FailedRow(ctx, b.steps, a); err == nil {
+		if row, err := r.db.router.FailedRow(ctx, b.steps, resp); err == nil {
 			c.Value = &Value{Bytes: row.Value, Version: row.Version}
 		}
 	}

@@ -239,7 +239,7 @@ func (n *nodes) ask(ctx context.Context, addr string, key []byte, reverse bool) 
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookupTry)
+	ctx, cancel := context.WithTimeout(ctx, lookupAttemptTimeout)
 	defer cancel()
 	resp, err := sharddv1.NewRouteServiceClient(n.caller.To(cc, 0)).Lookup(ctx, &sharddv1.LookupRequest{
 		Key: key, Reverse: reverse, KnownMembers: new(n.members.Digest()),

@@ -83,10 +83,10 @@ func outcomeOf(err error) string {
 
 // observer reports operations to the tracer, the histogram and the hooks. A DB without any of them has no observer.
 type observer struct {
-	tracer  trace.Tracer
-	latency *prometheus.HistogramVec
-	tries   *prometheus.HistogramVec
-	hooks   []Hooks
+	tracer   trace.Tracer
+	latency  *prometheus.HistogramVec
+	attempts *prometheus.HistogramVec
+	hooks    []Hooks
 }
 
 func newObserver(o *options) *observer {
@@ -103,7 +103,7 @@ func newObserver(o *options) *observer {
 			"shardd_node_latency_seconds.",
 		Buckets: prometheus.ExponentialBuckets(64e-6, 2, 19), // to 17 s, beyond the default time-out
 	}, "operation", "outcome")
-	obs.tries = o.histogram(prometheus.HistogramOpts{
+	obs.attempts = o.histogram(prometheus.HistogramOpts{
 		Name: "shardd_client_transaction_tries",
 		Help: "Number of times that the function of a transaction ran. A rise means that many transactions conflict on " +
 			"the same keys.",

@@ -105,14 +105,14 @@ func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) 
 		return 0, err
 	}
 	op.Key = base.UserKey(key)
-	a, trace, err := r.db.do(ctx, op)
+	resp, trace, err := r.db.do(ctx, op)
 	switch {
 	case err != nil:
 		return 0, opError(name, key, err)
-	case a.Code == wire.ConditionFailed:
-		return 0, resultError(name, key, trace, &ConflictError{Version: a.Arg})
+	case resp.Code == wire.ConditionFailed:
+		return 0, resultError(name, key, trace, &ConflictError{Version: resp.Arg})
 	}
-	return a.Arg, nil
+	return resp.Arg, nil
 }
 
 // DeleteAll removes every key of the Range, shard by shard. It is atomic only within a shard. After any error, even a definite
@@ -197,7 +197,7 @@ func (r *Range) checkRight(ctx context.Context, verb string) error {
 	if err != nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookupTry)
+	ctx, cancel := context.WithTimeout(ctx, lookupAttemptTimeout)
 	defer cancel()
 	resp, err := sharddv1.NewAdminServiceClient(n.caller.To(cc, 0)).ExplainAccess(ctx, &sharddv1.ExplainAccessRequest{
 		Key: r.lo, To: append([]byte{}, r.hi...), May: verb,

@@ -91,21 +91,21 @@ func (r *Range) Get(ctx context.Context, key []byte, opts ...ReadOption) (_ Valu
 		}
 		m.Set(&o)
 	}
-	a, trace, err := r.db.do(ctx, o)
+	resp, trace, err := r.db.do(ctx, o)
 	switch {
 	case err != nil:
 		return Value{}, opError(op, key, err)
-	case a.Code == wire.NotFound:
+	case resp.Code == wire.NotFound:
 		return Value{}, resultError(op, key, trace, ErrNotFound)
 	}
-	return valueOf(&a, o.Flags&wire.FlagExpiry != 0), nil
+	return valueOf(&resp, o.Flags&wire.FlagExpiry != 0), nil
 }
 
-func valueOf(a *wire.Answer, withExpiry bool) (v Value) {
+func valueOf(resp *wire.Response, withExpiry bool) (v Value) {
 	if withExpiry {
-		v.Expires = expiresAt(a.CutExpiry())
+		v.Expires = expiresAt(resp.CutExpiry())
 	}
-	v.Bytes, v.Version = a.Payload, a.Arg
+	v.Bytes, v.Version = resp.Payload, resp.Arg
 	return v
 }
 
@@ -137,8 +137,8 @@ func (r *Range) MultiGet(ctx context.Context, keys [][]byte, opts ...ReadOption)
 	var first error
 	for i, err := range got.Errs {
 		switch {
-		case err == nil && got.Answers[i].Code == wire.OK:
-			values[i] = valueOf(&got.Answers[i], m.Expiry)
+		case err == nil && got.Responses[i].Code == wire.OK:
+			values[i] = valueOf(&got.Responses[i], m.Expiry)
 		case err == nil, first != nil:
 		case errors.Is(err, router.ErrHistoryLost):
 			first = opError(op, keys[i], fmt.Errorf("%w: %w", ErrSnapshotLost, err))

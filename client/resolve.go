@@ -66,9 +66,9 @@ func (db *DB) Resolve(ctx context.Context, err error) (_ Outcome, failure error)
 	case db.closed.Load():
 		return Outcome{}, &OpError{Op: op, Key: e.Key, Err: fmt.Errorf("%w: %w", ErrAmbiguous, ErrClosed), unresolved: e.unresolved}
 	}
-	a, applied, err := db.router.Resolve(ctx, e.unresolved.write)
+	resp, applied, err := db.router.Resolve(ctx, e.unresolved.write)
 	if err == nil && applied {
-		if err = db.awaitStamped(ctx, e.unresolved.stamped, a.Arg); err != nil {
+		if err = db.awaitStamped(ctx, e.unresolved.stamped, resp.Arg); err != nil {
 			return Outcome{}, &OpError{Op: op, Key: e.Key, Err: fmt.Errorf("%w: %w", ErrAmbiguous, err), unresolved: e.unresolved}
 		}
 	}
@@ -82,7 +82,7 @@ func (db *DB) Resolve(ctx context.Context, err error) (_ Outcome, failure error)
 	case e.unresolved.noVersion:
 		return Outcome{Applied: true}, nil
 	}
-	return Outcome{Applied: true, Version: a.Arg, Number: wire.NumberOf(a.Payload), stamped: string(e.unresolved.stamped)}, nil
+	return Outcome{Applied: true, Version: resp.Arg, Number: wire.NumberOf(resp.Payload), stamped: string(e.unresolved.stamped)}, nil
 }
 
 // ambiguousIn returns the first OpError in the tree of err that has an unknown outcome, or nil.

@@ -50,7 +50,7 @@ type runner struct {
 	read      router.ReadSet // by the last run that has recorded its reads
 }
 
-func (u *runner) try(ctx context.Context, losses int) (done bool, err error) {
+func (u *runner) attempt(ctx context.Context, losses int) (done bool, err error) {
 	tx, routes := newTxn(ctx, u.scope, u.writable), u.scope.db.router
 	tx.retried = true
 	if !u.writes && losses > 0 && (!u.writable || losses >= claimAfter || u.took > quickRun) {

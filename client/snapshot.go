@@ -36,10 +36,10 @@ type Snapshot struct {
 	id    string
 	spans wire.Spans
 
-	life    context.Context // its cause says why the snapshot has ended
-	end     context.CancelCauseFunc
-	renewer sync.WaitGroup
-	closing sync.Once
+	lifetime context.Context // its cause says why the snapshot has ended
+	end      context.CancelCauseFunc
+	renewer  sync.WaitGroup
+	closing  sync.Once
 }
 
 // Snapshot takes a read snapshot of up to 1,024 ranges, or of all keys if no range is given. The snapshot includes every write
@@ -81,7 +81,7 @@ func (db *DB) snapshot(ctx context.Context, spans wire.Spans, narrow bool) (_ *S
 		return nil, opError(op, req.Ranges[0].Start, err)
 	}
 	s := &Snapshot{db: db, id: resp.GetViewId(), spans: spans}
-	s.life, s.end = context.WithCancelCause(context.Background())
+	s.lifetime, s.end = context.WithCancelCause(context.Background())
 	s.renewer.Go(func() { s.renew(time.Duration(resp.GetTtlMs()) * time.Millisecond) })
 	db.snapshots.Store(s, nil)
 	if db.closed.Load() { // DB.Close may have missed it
@@ -95,8 +95,8 @@ func (db *DB) snapshot(ctx context.Context, spans wire.Spans, narrow bool) (_ *S
 const renewals = 6
 
 func (s *Snapshot) renew(ttl time.Duration) {
-	for ctxutil.Sleep(s.life, ttl/renewals) {
-		ctx, cancel := context.WithTimeout(s.life, ttl/2)
+	for ctxutil.Sleep(s.lifetime, ttl/renewals) {
+		ctx, cancel := context.WithTimeout(s.lifetime, ttl/2)
 		_, err := callViews(ctx, s.db, viewClient.RenewView, &sharddv1.RenewViewRequest{ViewId: s.id})
 		cancel()
 		if errors.Is(err, ErrSnapshotLost) {
@@ -140,7 +140,7 @@ func (s *Snapshot) check(span wire.Span) error {
 	if !s.spans.Covers(span) {
 		return errOutsideSnapshot
 	}
-	return context.Cause(s.life)
+	return context.Cause(s.lifetime)
 }
 
 // Get returns the value of a key in the snapshot, or ErrNotFound. A key outside the ranges fails with ErrOutOfRange.

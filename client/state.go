@@ -48,11 +48,11 @@ func (s *state) get(ctx context.Context, keys [][]byte) ([]Value, error) {
 	return s.snapshot.MultiGet(ctx, userKeys)
 }
 
-func valuesOf(answers []wire.Answer, err error) ([]Value, error) {
-	values := make([]Value, len(answers))
-	for i := range answers {
-		if a := answers[i]; a.Code == wire.OK {
-			values[i] = valueOf(&a, true)
+func valuesOf(responses []wire.Response, err error) ([]Value, error) {
+	values := make([]Value, len(responses))
+	for i := range responses {
+		if resp := responses[i]; resp.Code == wire.OK {
+			values[i] = valueOf(&resp, true)
 		}
 	}
 	return values, err

@@ -35,10 +35,10 @@ type Txn struct {
 	state   *state          // nil until the version is fixed
 	version uint64          // of the state, or the highest of the rows that were read
 
-	writes    writeSet
-	fences    []byte // the encoded conditions of IfValue and Touch
-	committed *versionSink
-	changed   []byte // after a conflict: the user key of a read that no longer holds, or the start of such a scan; nil if it is not known
+	writes     writeSet
+	conditions []byte // the encoded conditions of IfValue and Touch
+	committed  *versionSink
+	changed    []byte // after a conflict: the user key of a read that no longer holds, or the start of such a scan; nil if it is not known
 
 	mu           *sync.Mutex // guards the rest while reads are running
 	err          error       // the first one
@@ -121,7 +121,7 @@ var errTooLarge = errors.New("the transaction is too large")
 func (tx *Txn) checkSize(op string, key []byte) error {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	size := len(tx.fences) + tx.writes.bytes
+	size := len(tx.conditions) + tx.writes.bytes
 	if tx.tracker != nil {
 		size += tx.tracker.Bytes()
 	}
@@ -235,15 +235,15 @@ func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Val
 
 // getStored reads routing keys in the transaction's state.
 func (tx *Txn) getStored(keys [][]byte) (values []Value, err error) {
-	var answers []wire.Answer
+	var responses []wire.Response
 	if tx.tracker != nil {
-		answers, err = tx.tracker.Get(tx.ctx, keys)
-		values, _ = valuesOf(answers, nil)
+		responses, err = tx.tracker.Get(tx.ctx, keys)
+		values, _ = valuesOf(responses, nil)
 	} else {
 		values, err = tx.state.get(tx.ctx, keys)
 	}
 	for i, v := range values {
-		tx.noteRows(v.Version, 0, answers != nil && answers[i].Flags&wire.FlagContended != 0)
+		tx.noteRows(v.Version, 0, responses != nil && responses[i].Flags&wire.FlagContended != 0)
 	}
 	return values, err
 }
@@ -259,14 +259,14 @@ func (tx *Txn) IfValue(key, value []byte) error {
 	if err := tx.fail(tx.scope.check(op, key, value)); err != nil {
 		return err
 	}
-	fence := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
-	if _, own := tx.writes.find(fence.Key); tx.writable && tx.tracker != nil && !own {
-		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: fence.Key})
+	condition := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
+	if _, own := tx.writes.find(condition.Key); tx.writable && tx.tracker != nil && !own {
+		resp, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: condition.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
 		}
-		if a.Code == wire.OK && bytes.Equal(a.Payload, value) {
-			tx.fences = fence.Append(tx.fences)
+		if resp.Code == wire.OK && bytes.Equal(resp.Payload, value) {
+			tx.conditions = condition.Append(tx.conditions)
 			return tx.checkSize(op, key)
 		}
 	}
@@ -415,14 +415,14 @@ func (tx *Txn) Touch(key []byte, ttl time.Duration) error {
 	own, written := tx.writes.find(s.Key)
 	exists := written && own.Code != wire.OpDelete
 	if !written && tx.tracker != nil {
-		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: s.Key})
+		resp, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: s.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
 		}
 		// The step checks that too, but a later write of the key may replace it, and a function that fails has no steps.
 		present := wire.Sub{Code: wire.OpCheckPresent, Key: s.Key}
-		if exists = a.Code == wire.OK; exists {
-			tx.fences = present.Append(tx.fences)
+		if exists = resp.Code == wire.OK; exists {
+			tx.conditions = present.Append(tx.conditions)
 		}
 	}
 	if !exists { // the transaction depends on the absence, as after Get

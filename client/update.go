@@ -43,12 +43,12 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 
 // needsCommit reports whether a run has something for the shards to write or check, if its function returns result.
 func (tx *Txn) needsCommit(result error) bool {
-	return len(tx.fences) > 0 || (result == nil && tx.writes.bytes > 0)
+	return len(tx.conditions) > 0 || (result == nil && tx.writes.bytes > 0)
 }
 
 // steps returns the batch that commits a run. If its function has failed, that has only conditions.
 func (tx *Txn) steps(result error) []byte {
-	steps := tx.tracker.Reads.Conditions(append(make([]byte, 0, len(tx.fences)+min(tx.tracker.Bytes(), base.MaxTxnSize)+tx.writes.bytes), tx.fences...))
+	steps := tx.tracker.Reads.Conditions(append(make([]byte, 0, len(tx.conditions)+min(tx.tracker.Bytes(), base.MaxTxnSize)+tx.writes.bytes), tx.conditions...))
 	if result == nil {
 		steps = tx.writes.steps(steps)
 	}
@@ -81,14 +81,14 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	if len(tx.tracker.Reads) > 0 && claim.Owner == 0 {
 		tx.scope.db.router.Anchor(&op)
 	}
-	a, _, err := tx.scope.db.do(tx.ctx, op)
+	resp, _, err := tx.scope.db.do(tx.ctx, op)
 	if err != nil {
 		e := writeError(tx.commitName(), firstWritten(steps), steps, err)
 		e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0
 		return true, e
 	}
-	if a.Code != wire.OK {
-		f := wire.FailureOf(a.Payload)
+	if resp.Code != wire.OK {
+		f := wire.FailureOf(resp.Payload)
 		if !op.Anchored { // otherwise the step is not that of the batch
 			tx.changed = wire.KeyOfStep(steps, f.Step)[1:]
 		}
@@ -96,11 +96,11 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 	}
 	claim.Used(steps)
 	if tx.writes.bytes == 0 {
-		a.Arg = 0
+		resp.Arg = 0
 	}
 	if result == nil {
-		tx.committed.set(a.Arg)
-		tx.writes.stamped.deliver(steps, a.Arg)
+		tx.committed.set(resp.Arg)
+		tx.writes.stamped.deliver(steps, resp.Arg)
 	}
 	return true, result
 }
@@ -148,11 +148,11 @@ func (r *Range) View(ctx context.Context, fn func(tx *Txn) error) error {
 
 // transact makes runs until one ends the transaction.
 func (r *Range) transact(ctx context.Context, op string, u *runner) (err error) {
-	tries, began := 0, time.Now()
+	attempts, began := 0, time.Now()
 	ctx, ob := r.db.observer.start(ctx, op)
 	defer ob.end(&err)
-	if o := r.db.observer; o != nil && o.tries != nil {
-		defer func() { o.tries.WithLabelValues(op).Observe(float64(tries)) }()
+	if o := r.db.observer; o != nil && o.attempts != nil {
+		defer func() { o.attempts.WithLabelValues(op).Observe(float64(attempts)) }()
 	}
 	if r.db.closed.Load() {
 		return opError(op, r.lo, ErrClosed)
@@ -163,8 +163,8 @@ func (r *Range) transact(ctx context.Context, op string, u *runner) (err error) 
 		ctx, cancel = context.WithTimeout(ctx, r.db.timeout)
 		defer cancel()
 	}
-	for done := false; !done; tries++ {
-		done, err = u.try(ctx, tries)
+	for done := false; !done; attempts++ {
+		done, err = u.attempt(ctx, attempts)
 	}
 	last, ok := errors.AsType[*OpError](err)
 	if !ok || !errors.Is(err, ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
@@ -185,5 +185,5 @@ func (r *Range) transact(ctx context.Context, op string, u *runner) (err error) 
 	default:
 		err = fmt.Errorf("%w: %w: the transaction took longer than %s", ErrUnavailable, context.DeadlineExceeded, limit)
 	}
-	return &OpError{Op: op, Key: u.changed, Attempts: tries, Elapsed: took, Err: err}
+	return &OpError{Op: op, Key: u.changed, Attempts: attempts, Elapsed: took, Err: err}
 }

@@ -122,7 +122,7 @@ func TestANodeToldToJoinAnotherClusterThanItsOwnRefuses(t *testing.T) {
 		}
 	}
 	n := theirs.Nodes[0]
-	if code, err := n.Proc.Stop(harness.Patience); code != 0 || err != nil {
+	if code, err := n.Proc.Stop(harness.WaitTimeout); code != 0 || err != nil {
 		t.Fatalf("stop: exit code %d, %v", code, err)
 	}
 	p, err := harness.StartProc("stranger", n.LogPath, bin.Shardd, "start", "--data-dir", n.Dir, "--listen", n.Addr,
@@ -131,7 +131,7 @@ func TestANodeToldToJoinAnotherClusterThanItsOwnRefuses(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer p.Kill()
-	if code, err := p.Wait(harness.Patience); code != 11 || err != nil {
+	if code, err := p.Wait(harness.WaitTimeout); code != 11 || err != nil {
 		t.Errorf("exit code %d, want 11 (%v):\n%s", code, err, harness.Tail(n.LogPath, 10))
 	}
 	p.Kill()

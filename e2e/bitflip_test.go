@@ -109,9 +109,9 @@ func startDamaged(c *harness.Cluster, i int) (serves bool) {
 	return serves
 }
 
-// mend replaces what a damaged node has lost: all of it if the node ended, else the replicas that have stopped. It
+// heal replaces what a damaged node has lost: all of it if the node ended, else the replicas that have stopped. It
 // returns how many replicas that were.
-func mend(t *testing.T, c *harness.Cluster, l *workload.Registers, victim int, id uint64) int {
+func heal(t *testing.T, c *harness.Cluster, l *workload.Registers, victim int, id uint64) int {
 	t.Helper()
 	if n := c.Nodes[victim]; !n.Proc.Running() {
 		code, _ := n.Proc.Wait(0)
@@ -160,7 +160,7 @@ func leadFrom(t *testing.T, c *harness.Cluster, id uint64) {
 		if s.GetShardId() == 1 {
 			continue
 		}
-		err := workload.Until(t.Context(), harness.Patience, func(ctx context.Context) error {
+		err := workload.Until(t.Context(), harness.WaitTimeout, func(ctx context.Context) error {
 			_, err := c.Admin.TransferLeader(ctx, s.GetShardId(), id)
 			if errors.Is(err, admin.ErrConflict) {
 				t.Logf("s%d: %v", s.GetShardId(), err) // it has met the damage already
@@ -181,7 +181,7 @@ func verifyOnce(t *testing.T, c *harness.Cluster) *sharddv1.Job {
 	if err != nil {
 		t.Fatal(err)
 	}
-	j, err := c.Await(t.Context(), id, 2*harness.Patience)
+	j, err := c.Await(t.Context(), id, 2*harness.WaitTimeout)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -217,7 +217,7 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 			t.Errorf("verify found nothing wrong with a damaged table: %s", harness.Steps(j))
 		}
 	}
-	if mend(t, c, l, victim, id) == 0 {
+	if heal(t, c, l, victim, id) == 0 {
 		t.Error("no replica was stopped for the damage")
 	}
 	stop()
@@ -243,7 +243,7 @@ func TestADamagedLogIsNeverBelieved(t *testing.T) {
 	if c.Nodes[victim].Proc.Running() {
 		verifyOnce(t, c)
 	}
-	n := mend(t, c, l, victim, id)
+	n := heal(t, c, l, victim, id)
 	t.Logf("%d replicas replaced", n)
 	stop()
 	c.WaitHealthy()

@@ -68,7 +68,7 @@ func TestNoRowReachesTheVolumeOfAnEncryptedNodeInClear(t *testing.T) {
 	for _, s := range c.Shards() {
 		c.Do(harness.Add(s.GetShardId(), newcomer))
 	}
-	holdSpilledResponses(t, c)
+	holdSpooledResponses(t, c)
 
 	for i, n := range c.Nodes {
 		c.Pause(i)
@@ -135,8 +135,8 @@ func inParallel(t *testing.T, n int, do func(i int) error) {
 	testutil.Must(t, all.Wait())
 }
 
-// holdSpilledResponses asks each node for a large range of a keyspace, and does not read the response. It then waits in a file.
-func holdSpilledResponses(t *testing.T, c *harness.Cluster) {
+// holdSpooledResponses asks each node for a large range of a keyspace, and does not read the response. It then waits in a file.
+func holdSpooledResponses(t *testing.T, c *harness.Cluster) {
 	c.MustCtl("keyspace", "create", "secrets")
 	for i, n := range c.Nodes {
 		conn := testutil.Result(grpc.NewClient(n.Etcd, grpc.WithTransportCredentials(insecure.NewCredentials()),

@@ -27,7 +27,7 @@ func TestAKeyspaceServesEtcdsAPIAcrossARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*harness.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*harness.WaitTimeout)
 	defer cancel()
 	kv, key := etcdpb.NewKVClient(conn), []byte("greeting")
 	lease, err := etcdpb.NewLeaseClient(conn).LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{TTL: 3600})

@@ -66,7 +66,7 @@ func newCluster(t *testing.T) *harness.Cluster {
 
 // faultRound runs load, lets fault hurt the node with most leaders, waits until every shard takes writes again, mends
 // the node, and judges the history.
-func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, mend func(victim int)) roundResult {
+func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, heal func(victim int)) roundResult {
 	t := c.T()
 	t.Helper()
 	c.WaitHealthy()
@@ -78,7 +78,7 @@ func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, men
 	fault(victim)
 	l.WaitWrites("after the fault")
 	gaps := l.Gaps()
-	mend(victim)
+	heal(victim)
 	l.WaitWrites("after the node is back")
 	stop()
 	r := roundResult{Round: round, Victim: victim, Leaders: leaders, Operations: l.Judge(round)}
@@ -149,7 +149,7 @@ func TestAFullRestartUnderLoadLosesNothing(t *testing.T) {
 	stop = l.Run(2)
 	l.WaitWrites("before the rolling restart")
 	for i, n := range c.Nodes {
-		code, err := n.Proc.Stop(harness.Patience)
+		code, err := n.Proc.Stop(harness.WaitTimeout)
 		if err != nil || code != 0 {
 			t.Fatalf("graceful stop of node %d: exit code %d, %v", i, code, err)
 		}

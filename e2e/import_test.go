@@ -209,7 +209,7 @@ func TestAnEtcdMovesInWhileEverythingIsKilledAndPaused(t *testing.T) {
 	m.await("a finish begins", func(s *sharddv1.FollowedImport) bool { return s.Position.Finisher != 0 })
 	finisher.Kill()
 	m.c.MustCtl(m.args("--finish", "--idle=1s")...)
-	if code, err := m.follower.Wait(harness.Patience); code != 0 {
+	if code, err := m.follower.Wait(harness.WaitTimeout); code != 0 {
 		t.Fatalf("the follower: exit code %d, %v\n%s", code, err, harness.Tail(m.log("--follow"), 20))
 	}
 	t.Logf("the copy began again %d times", strings.Count(testutil.ReadFile(t, m.log("--follow")), "copied again"))

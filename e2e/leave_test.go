@@ -67,7 +67,7 @@ func TestAStoppedNodeHandsItsLeadershipsOver(t *testing.T) {
 	busiest, led := c.Busiest()
 	n := c.Nodes[busiest]
 	from := time.Now()
-	code, err := n.Proc.Stop(harness.Patience)
+	code, err := n.Proc.Stop(harness.WaitTimeout)
 	if err != nil || code != 0 {
 		t.Errorf("exit code %d, %v", code, err)
 	}

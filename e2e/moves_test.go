@@ -177,7 +177,7 @@ func movesUnderLoad(c *harness.Cluster, l *workload.Registers, round int) movesR
 			l.WaitWrites("with a node killed in a move")
 			c.Start(victim)
 		}
-		j, err := c.Await(t.Context(), id, 2*harness.Patience)
+		j, err := c.Await(t.Context(), id, 2*harness.WaitTimeout)
 		if err != nil {
 			t.Fatalf("round %d: move s%d n%d -> n%d has not ended: %v", round, shard, source, target, err)
 		}

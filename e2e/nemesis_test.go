@@ -61,7 +61,7 @@ type nemesis struct {
 // fault hurts the cluster and returns what mends it.
 type fault struct {
 	name string
-	hurt func(*nemesis) (mend func())
+	hurt func(*nemesis) (heal func())
 	// ill: health has to fail meanwhile. stops: writes may stand still meanwhile.
 	ill, stops bool
 	// disk: it needs disks of the test's own. anytime: also while nodes of two releases run.
@@ -173,7 +173,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	})
 	n.c.WaitSettled(n.flipped...)
 	if n.txns != nil {
-		n.counted.waitNoParts()
+		n.counted.waitNoParticipants()
 		n.txns.WaitSwept()
 		checkArchive(n.c)
 		n.txns.Report()
@@ -195,7 +195,7 @@ func (n *nemesis) run(f *fault) {
 	n.t.Helper()
 	n.count[f.name]++
 	n.t.Logf("%s %s", time.Now().Format("15:04:05.000"), f.name)
-	mend := f.hurt(n)
+	heal := f.hurt(n)
 	if !f.stops {
 		n.waitWritesDuring(f.name)
 	}
@@ -211,13 +211,13 @@ func (n *nemesis) run(f *fault) {
 			return nil
 		})
 	}
-	mend()
-	mended := time.Now()
+	heal()
+	healed := time.Now()
 	n.worst[f.name] = max(n.worst[f.name], n.l.Probe("after: "+f.name, writableWithin))
 	n.l.WaitWrites("after: " + f.name)
 	n.healthy("after: " + f.name)
 	if n.txns != nil {
-		n.txns.AfterFault(f.name, mended)
+		n.txns.AfterFault(f.name, healed)
 		n.counted.read()
 	}
 }
@@ -284,27 +284,27 @@ func (n *nemesis) healthy(when string) {
 
 func (n *nemesis) victim() int { return n.rnd.IntN(len(n.c.Nodes)) }
 
-func (n *nemesis) kill() (mend func()) {
+func (n *nemesis) kill() (heal func()) {
 	v := n.victim()
 	n.c.Kill(v)
 	return func() { n.c.Start(v) }
 }
 
-func (n *nemesis) killAll() (mend func()) {
+func (n *nemesis) killAll() (heal func()) {
 	for i := range n.c.Nodes {
 		n.c.Kill(i)
 	}
 	return n.c.StartAll
 }
 
-func (n *nemesis) pause() (mend func()) {
+func (n *nemesis) pause() (heal func()) {
 	v := n.victim()
 	n.c.Pause(v)
 	return func() { n.c.Resume(v) }
 }
 
 // restart stops a node gracefully and starts it again.
-func (n *nemesis) restart() (mend func()) {
+func (n *nemesis) restart() (heal func()) {
 	v := n.victim()
 	n.stop(v)
 	return func() { n.c.Start(v) }
@@ -312,19 +312,19 @@ func (n *nemesis) restart() (mend func()) {
 
 func (n *nemesis) stop(v int) {
 	n.t.Helper()
-	if code, err := n.c.Nodes[v].Proc.Stop(harness.Patience); code != 0 || err != nil {
+	if code, err := n.c.Nodes[v].Proc.Stop(harness.WaitTimeout); code != 0 || err != nil {
 		n.t.Fatalf("graceful stop of node %d: exit code %d, %v", v, code, err)
 	}
 }
 
 // cut leaves a node that can call the others and cannot be called.
-func (n *nemesis) cut() (mend func()) {
+func (n *nemesis) cut() (heal func()) {
 	link := n.c.Nodes[n.victim()].Link
 	link.Cut()
-	return link.Mend
+	return link.Heal
 }
 
-func (n *nemesis) fill() (mend func()) {
+func (n *nemesis) fill() (heal func()) {
 	n.full = n.disks[n.victim()]
 	n.full.Fill(criticalSpace)
 	return func() {
@@ -333,14 +333,14 @@ func (n *nemesis) fill() (mend func()) {
 	}
 }
 
-func (n *nemesis) stall() (mend func()) {
+func (n *nemesis) stall() (heal func()) {
 	d := n.disks[n.victim()]
 	d.Freeze()
 	return d.Thaw
 }
 
 // damage flips a bit in a table or a file of values of a node that is down.
-func (n *nemesis) damage() (mend func()) {
+func (n *nemesis) damage() (heal func()) {
 	v := n.rotten
 	id := n.c.ID(v)
 	n.c.Kill(v)
@@ -378,7 +378,7 @@ func (n *nemesis) revive(v int, id uint64) {
 }
 
 // readdress gives a node another address, as a container that is made anew has.
-func (n *nemesis) readdress() (mend func()) {
+func (n *nemesis) readdress() (heal func()) {
 	v := n.victim()
 	n.stop(v)
 	n.c.Nodes[v].Link.Cut()
@@ -387,7 +387,7 @@ func (n *nemesis) readdress() (mend func()) {
 }
 
 // jobs runs jobs at the same time; each may be refused or fail, since the driver works on the same shards.
-func (n *nemesis) jobs(specs ...*sharddv1.JobSpec) (mend func()) {
+func (n *nemesis) jobs(specs ...*sharddv1.JobSpec) (heal func()) {
 	n.t.Helper()
 	var ids []uint64
 	for _, spec := range specs {
@@ -398,7 +398,7 @@ func (n *nemesis) jobs(specs ...*sharddv1.JobSpec) (mend func()) {
 		}
 	}
 	for _, id := range ids {
-		j, err := n.c.Await(n.t.Context(), id, 2*harness.Patience)
+		j, err := n.c.Await(n.t.Context(), id, 2*harness.WaitTimeout)
 		if err != nil {
 			n.t.Fatalf("job j%d: %v", id, err)
 		}
@@ -412,7 +412,7 @@ func (n *nemesis) jobs(specs ...*sharddv1.JobSpec) (mend func()) {
 }
 
 // split splits a shard of the plain load, and one of each workload of transactions.
-func (n *nemesis) split() (mend func()) {
+func (n *nemesis) split() (heal func()) {
 	keys := [][]byte{fmt.Appendf(nil, "%02d/reg/", n.rnd.IntN(shards))}
 	if n.txns != nil {
 		for _, boundaries := range workload.TransactionBoundaries() {
@@ -424,7 +424,7 @@ func (n *nemesis) split() (mend func()) {
 }
 
 // merge merges two shards of the plain load, and two of each workload of transactions.
-func (n *nemesis) merge() (mend func()) {
+func (n *nemesis) merge() (heal func()) {
 	keys := [][]byte{fmt.Appendf(nil, "%02d", 1+n.rnd.IntN(shards-1))}
 	if n.txns != nil {
 		for _, boundaries := range workload.TransactionBoundaries() {
@@ -476,7 +476,7 @@ func (n *nemesis) divide(keys [][]byte) (used, unused [][]byte) {
 }
 
 // move moves a replica of any shard, and one of each workload of transactions.
-func (n *nemesis) move() (mend func()) {
+func (n *nemesis) move() (heal func()) {
 	choices := [][]*sharddv1.ShardInfo{n.c.Shards()}
 	if n.txns != nil {
 		for _, keys := range workload.TransactionBoundaries() {
@@ -505,7 +505,7 @@ func (n *nemesis) upgrade() {
 	n.t.Helper()
 	v := n.older[0]
 	n.older = n.older[1:]
-	n.run(&fault{name: "upgrade", hurt: func(n *nemesis) (mend func()) {
+	n.run(&fault{name: "upgrade", hurt: func(n *nemesis) (heal func()) {
 		n.stop(v)
 		n.c.Use(v, binaries(n.t))
 		allowArchive(n.c, n.c.Nodes[v])

@@ -74,7 +74,7 @@ func TestCopiesOfADataDirectoryAreRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer p.Kill()
-		if code, err := p.Wait(harness.Patience); err != nil || code != engine.ExitOtherStore {
+		if code, err := p.Wait(harness.WaitTimeout); err != nil || code != engine.ExitOtherStore {
 			t.Fatalf("%s ended with %d: %v\n%s", cp.Dir, code, err, harness.Tail(cp.LogPath, 5))
 		}
 	}
@@ -83,7 +83,7 @@ func TestCopiesOfADataDirectoryAreRefused(t *testing.T) {
 		if err := original.Proc.Signal(syscall.SIGTERM); err != nil {
 			t.Fatal(err)
 		}
-		if code, err := original.Proc.Wait(harness.Patience); err != nil || code != 0 {
+		if code, err := original.Proc.Wait(harness.WaitTimeout); err != nil || code != 0 {
 			t.Fatalf("stopped with %d: %v", code, err)
 		}
 	}

@@ -47,7 +47,7 @@ func TestTwoOfThreeNodesAreLostForEver(t *testing.T) {
 			break
 		}
 		// The last leaders have to notice first that nobody follows.
-		if time.Since(from) > harness.Patience {
+		if time.Since(from) > harness.WaitTimeout {
 			t.Fatalf("exit code %d\n%s%s", code, out, errOut)
 		}
 		time.Sleep(200 * time.Millisecond)
@@ -64,7 +64,7 @@ func TestTwoOfThreeNodesAreLostForEver(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Launch(0)
-	if code, err := c.Nodes[0].Proc.Wait(harness.Patience); err != nil || code != engine.ExitOtherStore {
+	if code, err := c.Nodes[0].Proc.Wait(harness.WaitTimeout); err != nil || code != engine.ExitOtherStore {
 		t.Errorf("a lost node that is back ends with %d, %v", code, err)
 	}
 	if !strings.Contains(harness.Tail(c.Nodes[0].LogPath, 5), "removed from the cluster") {

@@ -140,13 +140,13 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Reg
 			t.Fatalf("begin to split s%d at %q: %v", shard.GetShardId(), key, err)
 		}
 		began := time.Now()
-		mend := g.disturb(c, links, l, rnd, shard)
+		heal := g.disturb(c, links, l, rnd, shard)
 		ok := g.await(c, id, "split")
 		if ok {
 			g.Splits++
 			splits = append(splits, time.Since(began))
 		}
-		mend()
+		heal()
 		l.WaitWrites("after a split")
 		c.WaitTiles()
 		left := c.ShardOf(fmt.Appendf(nil, "%02d", prefix))
@@ -156,12 +156,12 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Reg
 				t.Fatalf("begin to merge s%d into s%d: %v", right.GetShardId(), left.GetShardId(), err)
 			}
 			began := time.Now()
-			mend := g.disturb(c, links, l, rnd, right)
+			heal := g.disturb(c, links, l, rnd, right)
 			if g.await(c, id, "merge") {
 				g.Merges++
 				merges = append(merges, time.Since(began))
 			}
-			mend()
+			heal()
 			l.WaitWrites("after a merge")
 			c.WaitTiles()
 			left = c.ShardOf(fmt.Appendf(nil, "%02d", prefix))
@@ -198,7 +198,7 @@ func inPrefix(s *sharddv1.ShardInfo, prefix int) bool {
 // disturb hurts the cluster while a job runs: it moves a leadership, cuts a link, kills a node, or does nothing. The
 // returned func mends what it broke.
 func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l *workload.Registers, rnd *rand.Rand,
-	shard *sharddv1.ShardInfo) (mend func()) {
+	shard *sharddv1.ShardInfo) (heal func()) {
 	t := c.T()
 	t.Helper()
 	nothing := func() {}
@@ -217,7 +217,7 @@ func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l
 		link.Cut()
 		g.Cuts++
 		l.WaitWrites("with a link cut")
-		return link.Mend
+		return link.Heal
 	case p < 6:
 		victim := rnd.IntN(len(c.Nodes))
 		c.Kill(victim)
@@ -230,7 +230,7 @@ func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l
 
 // await waits for a job. Each fault may make one job fail: a merge needs all replicas, so it has to fail while a node is cut off.
 func (g *splitMergeJudged) await(c *harness.Cluster, id uint64, what string) bool {
-	j, err := c.Await(c.T().Context(), id, 2*harness.Patience)
+	j, err := c.Await(c.T().Context(), id, 2*harness.WaitTimeout)
 	if err != nil {
 		c.T().Fatalf("%s j%d has not ended: %v", what, id, err)
 	}

@@ -18,7 +18,7 @@ func TestThreeProcessesServeAndOutliveAKill(t *testing.T) {
 	c := harness.New(t, harness.Built(), 3)
 	ctl := func(args ...string) string {
 		t.Helper()
-		out, stderr, code := c.Ctl(append(args, "--timeout", harness.Patience.String())...)
+		out, stderr, code := c.Ctl(append(args, "--timeout", harness.WaitTimeout.String())...)
 		if code != 0 {
 			t.Fatalf("shardctl %s: exit code %d\n%s%s", strings.Join(args, " "), code, out, stderr)
 		}
@@ -27,7 +27,7 @@ func TestThreeProcessesServeAndOutliveAKill(t *testing.T) {
 	c.StartAll()
 	ctl(append([]string{"init", "--split", "01", "--split", "02"}, c.Addrs()...)...)
 	c.WaitHealthy()
-	l := workload.NewRegisters(t, c.DB(client.WithTimeout(harness.Patience)), shards, 3)
+	l := workload.NewRegisters(t, c.DB(client.WithTimeout(harness.WaitTimeout)), shards, 3)
 	l.Seed = uint64(seeds.One(t))
 	l.Pause = pause(shards + 3)
 	stop := l.Run(1)
@@ -56,6 +56,6 @@ func TestThreeProcessesServeAndOutliveAKill(t *testing.T) {
 		}
 	}
 	c.Verify()
-	ctl("health", "--wait", "--timeout", harness.Patience.String())
+	ctl("health", "--wait", "--timeout", harness.WaitTimeout.String())
 	c.StopAll()
 }

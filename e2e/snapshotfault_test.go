@@ -56,7 +56,7 @@ func (s *snapshotCluster) begin(spec *sharddv1.JobSpec) uint64 {
 // end waits for the end of a job in a given state.
 func (s *snapshotCluster) end(id uint64, state string) {
 	s.t.Helper()
-	j, err := s.Await(s.t.Context(), id, 2*harness.Patience)
+	j, err := s.Await(s.t.Context(), id, 2*harness.WaitTimeout)
 	if err != nil || j.GetState() != state {
 		s.t.Fatalf("job j%d should be %s: %v, %s", id, state, err, harness.Steps(j))
 	}
@@ -204,7 +204,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	c.midStream(17 * mib) // past the first chunk, which need not be sent again
 	c.link.Cut()
 	l.WaitWrites("while the link is cut")
-	c.link.Mend()
+	c.link.Heal()
 	c.end(job, admin.JobDone)
 	sent := c.sent() - before
 	phase("sent %.1f MiB of a shard of %d MiB over a link that was cut", sent/mib, size/mib)

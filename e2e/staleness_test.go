@@ -39,8 +39,8 @@ func (c *counter) least(by time.Time) int {
 
 func (c *counter) count(ctx context.Context, db *client.DB) {
 	for v := 1; ctx.Err() == nil; v++ {
-		try, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-		_, err := db.All().Put(try, c.key, strconv.AppendInt(nil, int64(v), 10))
+		attempt, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+		_, err := db.All().Put(attempt, c.key, strconv.AppendInt(nil, int64(v), 10))
 		cancel()
 		at := time.Now()
 		if err != nil {
@@ -78,9 +78,9 @@ func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
 			for ; ctx.Err() == nil; time.Sleep(pause(4)) {
 				k := counters[rnd.IntN(len(counters))]
 				d := []time.Duration{20, 100, 400, 1500, 5000}[rnd.IntN(5)] * time.Millisecond
-				try, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+				attempt, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 				called := time.Now()
-				v, err := db.All().Get(try, k.key, client.Stale(d))
+				v, err := db.All().Get(attempt, k.key, client.Stale(d))
 				cancel()
 				if err != nil && !errors.Is(err, client.ErrNotFound) {
 					failed.Add(1)

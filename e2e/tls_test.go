@@ -35,7 +35,7 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 	files := make([]pki.Files, len(c.Nodes))
 	restart := func(what string, i int, more ...string) {
 		t.Helper()
-		if code, err := c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
+		if code, err := c.Nodes[i].Proc.Stop(harness.WaitTimeout); err != nil || code != 0 {
 			t.Fatalf("%s: node %d ended with %d, %v", what, i, code, err)
 		}
 		f := files[i]
@@ -94,12 +94,12 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 		t.Errorf("status without TLS: %d\n%s", code, errOut)
 	}
 	began := time.Now()
-	ctx, cancel := context.WithTimeout(t.Context(), harness.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
 	if db, err := client.Open(ctx, c.Addrs()); err == nil {
 		_ = db.Close()
 		t.Error("a client without TLS is let in")
-	} else if !strings.Contains(err.Error(), "client.WithTLS") || time.Since(began) > harness.Patience/2 {
+	} else if !strings.Contains(err.Error(), "client.WithTLS") || time.Since(began) > harness.WaitTimeout/2 {
 		t.Errorf("a client without TLS is told after %s: %v", time.Since(began), err)
 	}
 }

@@ -29,8 +29,8 @@ func (m *txnMetrics) read() {
 	}
 }
 
-// waitNoParts waits until no replica has a lock or a record of a batch.
-func (m *txnMetrics) waitNoParts() {
+// waitNoParticipants waits until no replica has a lock or a record of a batch.
+func (m *txnMetrics) waitNoParticipants() {
 	m.t.Helper()
 	m.c.Until("all batches are forgotten", func(context.Context) error {
 		m.read()
@@ -59,9 +59,9 @@ func (m *txnMetrics) byOutcome(counter string) map[string]int {
 // report logs what the nodes have counted. It misses what a node has counted just before its end.
 func (m *txnMetrics) report() {
 	m.t.Helper()
-	tries := m.byOutcome("shardd_txn_tries_total")
-	m.t.Logf("tries over several shards: %v; recoveries: %v", tries, m.byOutcome("shardd_txn_recoveries_total"))
-	if tries["committed"] == 0 {
+	attempts := m.byOutcome("shardd_txn_tries_total")
+	m.t.Logf("tries over several shards: %v; recoveries: %v", attempts, m.byOutcome("shardd_txn_recoveries_total"))
+	if attempts["committed"] == 0 {
 		m.t.Error("no transaction has reached over several shards")
 	}
 }

@@ -121,7 +121,7 @@ func checkThatOneNewNodeRefuses(t *testing.T, c *harness.Cluster, old, today har
 	before := hashFiles(t, n.Dir)
 	c.Use(0, today)
 	c.Launch(0)
-	code, err := n.Proc.Wait(harness.Patience)
+	code, err := n.Proc.Wait(harness.WaitTimeout)
 	if log := harness.Tail(n.LogPath, 3); err != nil || code != engine.ExitNewerFormat || !strings.Contains(log, "stop all nodes") {
 		t.Fatalf("a new node among older ones: exit code %d, %v\n%s", code, err, log)
 	}
@@ -269,7 +269,7 @@ func (l *oldLoad) awaitWrites() {
 
 // check compares a cluster with what the stopped load was told. The write that was in flight may have happened.
 func (l *oldLoad) check(c *harness.Cluster) {
-	db := c.DB(client.WithTimeout(harness.Patience))
+	db := c.DB(client.WithTimeout(harness.WaitTimeout))
 	for i, w := range l.writers {
 		text, err := w.read(l.t.Context(), c, db)
 		if got, _ := strconv.ParseInt(string(text), 10, 64); err != nil || got < w.acked.Load() || got > w.acked.Load()+1 {

@@ -61,7 +61,7 @@ func useTLS(t *testing.T, c *harness.Cluster) client.Option {
 func upgradeUnderLoad(t *testing.T, old, today harness.Binaries, secure bool) {
 	const shards, newFormats = 6, clusterversion.Oldest < clusterversion.Latest
 	c, seed := harness.New(t, old, 3), uint64(seeds.One(t))
-	options := []client.Option{client.WithTimeout(harness.Patience)}
+	options := []client.Option{client.WithTimeout(harness.WaitTimeout)}
 	if secure {
 		options = append(options, useTLS(t, c))
 	} else {
@@ -138,7 +138,7 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries, secure bool) {
 	c.Use(0, old)
 	if newFormats {
 		c.Launch(0)
-		if code, err := c.Nodes[0].Proc.Wait(harness.Patience); err != nil || code != engine.ExitNewerFormat {
+		if code, err := c.Nodes[0].Proc.Wait(harness.WaitTimeout); err != nil || code != engine.ExitNewerFormat {
 			t.Errorf("the last release on a directory of this one: exit code %d, %v", code, err)
 		}
 	} else { // the way back stays open

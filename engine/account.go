@@ -20,7 +20,7 @@ func (e *Engine) assembleAccount() {
 	}
 	e.jobs = &space.Jobs{
 		Account: e.account, State: e.state, RetryWait: e.opts.spaceWait,
-		Sweeps:  func(i pebble.CompactionInfo) bool { return e.reclaimer.Rewrites.Sweeps(i) },
+		Repacks: func(i pebble.CompactionInfo) bool { return e.reclaimer.Rewrites.Repacks(i) },
 		Awaited: func() bool { return e.reclaimer.Compacts() },
 		Copied:  func() { e.reclaimer.NoteWrite() },
 		Inventory: func(tables map[uint64]bool) (inv *lsm.Inventory) {

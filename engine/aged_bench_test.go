@@ -161,7 +161,7 @@ func (s *ycsbStore) commit() {
 	}
 	s.settle()
 	s.noteSpace()
-	s.e.reclaimer.Sweep(s.t.Context())
+	s.e.reclaimer.Repack(s.t.Context())
 }
 
 // awaitJobs waits on the real clock until no flush or compaction runs.

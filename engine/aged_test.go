@@ -67,7 +67,7 @@ func TestOverwritesKeepGarbageBoundedWithoutAPassAcrossRestarts(t *testing.T) {
 	})
 }
 
-func TestASweepWaitsForViewsAndFreeSpace(t *testing.T) {
+func TestARepackWaitsForViewsAndFreeSpace(t *testing.T) {
 	withLoadedStore(t, 10, func(t *testing.T, s *ycsbStore) {
 		r := s.e.reclaimer
 		viewsOpen := r.ViewsOpen

@@ -69,7 +69,7 @@ func TestASnapshotBringsItsExpiries(t *testing.T) {
 	}
 }
 
-func TestADamagedIndexOfExpiriesIsMadeAnew(t *testing.T) {
+func TestADamagedIndexOfExpiriesIsMadeAgain(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}

@@ -86,9 +86,9 @@ func flipStore(t *testing.T, o Options) {
 	mustClose(t, e)
 }
 
-// flipLife is one start of a store: which replicas are whole after everything was read. A replica under a damaged file is
+// flipRun is one start of a store: which replicas are whole after everything was read. A replica under a damaged file is
 // not, as the layer above stops it. Refused: the error of the start.
-func flipLife(t *testing.T, o Options, what string) (whole map[base.ShardID]bool, refused error) {
+func flipRun(t *testing.T, o Options, what string) (whole map[base.ShardID]bool, refused error) {
 	t.Helper()
 	e, err := Open(o)
 	if err != nil {
@@ -219,14 +219,14 @@ func flipOnce(t *testing.T, rng *rand.Rand, from *FS, keys, name string) (outcom
 	what := fmt.Sprintf("%s, byte %d of %d", name, at, used)
 	o := withKeys(t, testOptions(t, fs), keys)
 	o.damageHold, o.blockBytes = 10*time.Millisecond, 2<<10
-	first, err := flipLife(t, o, what)
+	first, err := flipRun(t, o, what)
 	if err != nil {
 		if ExitCode(err) != ExitCorrupt && ExitCode(err) != ExitNewerFormat || !strings.Contains(err.Error(), name) {
 			t.Errorf("%s: refused without the name of the file, or with code %d: %v", what, ExitCode(err), err)
 		}
 		return "refused"
 	}
-	second, err := flipLife(t, o, what+", again")
+	second, err := flipRun(t, o, what+", again")
 	if err != nil {
 		t.Fatalf("%s: started once and not again: %v", what, err)
 	}
@@ -286,7 +286,7 @@ func TestADamagedValueAtTheEdgeOfAShardCostsItsNeighbourNothing(t *testing.T) {
 		b[len(b)/2] ^= 1
 		writeFile(t, fs, name, b)
 		writeFile(t, fs, damage.ListName, []byte(name))
-		whole, err := flipLife(t, o, name)
+		whole, err := flipRun(t, o, name)
 		if err != nil || !whole[6] || whole[7] || !whole[8] {
 			t.Errorf("row %d: whole are %v: %v", row, whole, err)
 		}

@@ -45,7 +45,9 @@ func (e *Engine) RecordMeta(d *base.Descriptor) error { return e.identity.Record
 func (e *Engine) ChangeFences(c FenceChange) error { return e.identity.ChangeFences(c) }
 
 // RaiseTally durably adds one to the store's write counter in the process run with the id life, and returns the counter.
-func (e *Engine) RaiseTally(life uint64) (t Tally, err error) { return e.identity.RaiseTally(life) }
+func (e *Engine) RaiseTally(incarnation uint64) (t Tally, err error) {
+	return e.identity.RaiseTally(incarnation)
+}
 
 // RecordTally records the write counter of another store if it is higher than the known one. It does not sync: the next sync,
 // which comes within about a second, makes the record durable.

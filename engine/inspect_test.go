@@ -76,11 +76,11 @@ func TestAnInspectionListsEveryReplicaAndChangesNothing(t *testing.T) {
 	if in.Ident == nil || in.Ident.Store != 4 || len(in.Ident.Peers) != 2 || in.UsedBytes == 0 {
 		t.Fatalf("%+v", in)
 	}
-	var lives []string
+	var phases []string
 	for _, r := range in.Replicas {
-		lives = append(lives, fmt.Sprint(r.Shard, r.Mark, r.Life))
+		phases = append(phases, fmt.Sprint(r.Shard, r.Mark, r.Phase))
 	}
-	if got, want := strings.Join(lives, "; "), "s3{0 5}removed; s7{1 4}initialised; s8{1 4}initialised; "+
+	if got, want := strings.Join(phases, "; "), "s3{0 5}removed; s7{1 4}initialised; s8{1 4}initialised; "+
 		"s9{4 5}uninitialised"; strings.ReplaceAll(got, " ", "") != strings.ReplaceAll(want, " ", "") {
 		t.Fatalf("%s, want %s", got, want)
 	}

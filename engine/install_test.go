@@ -122,7 +122,7 @@ func (c installCase) snapshotOf(t testing.TB) (*SnapshotMeta, []*Chunk, []row) {
 		for i := range 6 {
 			putSession(b, 7, i*3, strings.Repeat("new session ", 40))
 		}
-		b.SetApplied(7, &AppliedState{Index: 50, Term: 8, Conf: ConfStateOf(d), Stamp: 99})
+		b.SetApplied(7, &AppliedState{Index: 50, Term: 8, Conf: ConfStateOf(d), Timestamp: 99})
 	})
 	v := mustView(t, src, 7)
 	defer closeView(t, v)
@@ -317,7 +317,7 @@ func TestAnInstallThatContradictsItselfIsRefused(t *testing.T) {
 	good.Staging = mustStage(t, dst, m, chunks)
 	before := everything(t, dst)
 	gone := good.Subsume[0]
-	for name, mend := range map[string]func(in *Install){
+	for name, repair := range map[string]func(in *Install){
 		"another replica":     func(in *Install) { in.Mark.ReplicaID = 2 },
 		"mark below replica":  func(in *Install) { in.Mark.NextReplicaID = 3 },
 		"old term":            func(in *Install) { in.Hard.Term = 7 },
@@ -328,7 +328,7 @@ func TestAnInstallThatContradictsItselfIsRefused(t *testing.T) {
 	} {
 		in := good
 		in.Subsume = []Removal{gone}
-		mend(&in)
+		repair(&in)
 		if _, err := dst.Install(in); err == nil {
 			t.Errorf("%s: installed", name)
 		}

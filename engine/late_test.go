@@ -15,7 +15,7 @@ func applyOne(t testing.TB, e *Engine, d *base.Descriptor, index uint64) {
 	commit(t, e, false, func(b *Batch) {
 		b.PutSession(d.Shard, Session{ID: 1, Sequence: index})
 		b.Put(d.Start, ValueHeader{Version: index}, nil)
-		b.SetApplied(d.Shard, &AppliedState{Index: index, Term: InitialTerm, Conf: ConfStateOf(d), Stamp: index})
+		b.SetApplied(d.Shard, &AppliedState{Index: index, Term: InitialTerm, Conf: ConfStateOf(d), Timestamp: index})
 	})
 }
 
@@ -89,12 +89,12 @@ func TestLateRecordsAreNeverMissedAndNeverComeBack(t *testing.T) {
 		}},
 		"a view of many shards": {last, func(t *testing.T, e store) uint64 {
 			v := result(e.OpenMultiView([]*base.Descriptor{left}))(t)
-			stamp := result(v.Applied(9))(t).Stamp
-			return result(stamp, v.Close())(t)
+			timestamp := result(v.Applied(9))(t).Timestamp
+			return result(timestamp, v.Close())(t)
 		}},
 		"a stamped page": {last, func(t *testing.T, e store) uint64 {
-			it, stamp, err := e.NewStampedPage(7, left.Start, left.End, Work{Keys: 10})
-			return result(stamp, result(it, err)(t).Close())(t)
+			it, timestamp, err := e.NewTimestampedPage(7, left.Start, left.End, Work{Keys: 10})
+			return result(timestamp, result(it, err)(t).Close())(t)
 		}},
 		"a split": {last, func(t *testing.T, e store) uint64 {
 			commit(t, e.Engine, true, func(b *Batch) { b.SplitReplica(7, SplitRight{Desc: ranged(8, "b", "c"), Replica: 1}) })

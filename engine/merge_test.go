@@ -18,7 +18,7 @@ func TestAMergedReplicaLeavesItsDataAndSessionsToItsNeighbour(t *testing.T) {
 	wide := left.Clone()
 	wide.End, wide.Epoch.Version = right.End, 5
 	applied := AppliedState{
-		Index: 50, Term: 7, Stamp: 9, Conf: ConfStateOf(left),
+		Index: 50, Term: 7, Timestamp: 9, Conf: ConfStateOf(left),
 		Merges: []MergeRecord{{ID: 1, Shard: 8, Version: 1, Committed: true}},
 	}
 	var data []row

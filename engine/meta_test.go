@@ -14,7 +14,7 @@ import (
 func testMeta() *SnapshotMeta {
 	return &SnapshotMeta{
 		Shard: 7, From: 1, To: 3, FromStore: 1, ToStore: 3, RaftTerm: 9, Desc: testDesc(7, "a", "b"), ApproxBytes: 1 << 33,
-		Applied: AppliedState{Index: 50, Term: 8, Stamp: 99, Stats: Stats{PutBytes: 1, PutOps: 2, DeleteOps: 3},
+		Applied: AppliedState{Index: 50, Term: 8, Timestamp: 99, Stats: Stats{PutBytes: 1, PutOps: 2, DeleteOps: 3},
 			Conf: raftpb.ConfState{Voters: []uint64{1, 2}, Learners: []uint64{3}}},
 	}
 }

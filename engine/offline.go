@@ -26,8 +26,8 @@ type (
 	InspectedReplica = inspect.InspectedReplica
 	// Problem is a finding of Inspect that a healthy store does not have.
 	Problem = inspect.Problem
-	// ReplicaLife is the state of a replica, as shown by its records on disk.
-	ReplicaLife = inspect.ReplicaLife
+	// ReplicaPhase is the state of a replica, as shown by its records on disk.
+	ReplicaPhase = inspect.ReplicaPhase
 	// Loss is a range of routing keys in which salvaged rows may be missing or out of date, or may have been deleted.
 	Loss = rowsalvage.Loss
 )

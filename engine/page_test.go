@@ -53,7 +53,7 @@ func walkPages(t testing.TB, e *Engine, lo, hi []byte, reverse bool, w Work) (ke
 			last = string(it.Key())
 			keys = append(keys, last)
 		}
-		at, cut := it.Cut()
+		at, cut := it.StoppedAt()
 		switch {
 		case !cut:
 			lo = hi
@@ -71,7 +71,7 @@ func walkPages(t testing.TB, e *Engine, lo, hi []byte, reverse bool, w Work) (ke
 	return keys, pages
 }
 
-func TestPagesThatAreCutByTheirWorkMissNothing(t *testing.T) {
+func TestPagesThatStopAtTheirWorkLimitMissNothing(t *testing.T) {
 	e := newEngine(t)
 	rnd, _ := seeded(t)
 	live := map[string]bool{}

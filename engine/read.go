@@ -19,8 +19,8 @@ type (
 	Lookups = read.Lookups
 	// Seeker reads many rows from one state of the engine.
 	Seeker = read.Seeker
-	// View is the state of one shard at one applied index, for Raft snapshots and checksums.
-	View = read.View
+	// ShardView is the state of one shard at one applied index, for Raft snapshots and checksums.
+	ShardView = read.ShardView
 	// MultiView is a consistent view of many shards of a store.
 	MultiView = read.MultiView
 	// Pin keeps the rows of a store readable as they were at one instant.
@@ -64,13 +64,15 @@ func (e *Engine) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
 	return e.reader.NewPage(lo, hi, reverse, w)
 }
 
-// NewStampedPage is a forward NewPage within a shard. It also returns the shard's AppliedState.Stamp as of the same instant.
-func (e *Engine) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *Iter, stamp uint64, err error) {
-	return e.reader.NewStampedPage(shard, lo, hi, w)
+// NewTimestampedPage is a forward NewPage within a shard. It also returns the shard's AppliedState.Timestamp as of the same instant.
+func (e *Engine) NewTimestampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *Iter, timestamp uint64, err error) {
+	return e.reader.NewTimestampedPage(shard, lo, hi, w)
 }
 
-// OpenView opens a view of the shard's current state, which costs a few reads. It fails with ErrNoReplica, ErrViewLost or ErrCorrupt.
-func (e *Engine) OpenView(shard base.ShardID) (*View, error) { return e.views.OpenView(shard) }
+// OpenShardView opens a view of the shard's current state, which costs a few reads. It fails with ErrNoReplica, ErrViewLost or ErrCorrupt.
+func (e *Engine) OpenShardView(shard base.ShardID) (*ShardView, error) {
+	return e.views.OpenShardView(shard)
+}
 
 // OpenMultiView opens a view of the rows of the given shards, and of the records of all shards. It fails with ErrViewLost.
 func (e *Engine) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {

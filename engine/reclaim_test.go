@@ -215,7 +215,7 @@ func TestSpaceReturnsThatAViewHasKept(t *testing.T) {
 		commit(t, e, false, func(b *Batch) { b.CreateReplica(testDesc(1, "a", "z"), 1, 1, nil) })
 		settleTables(t, e)
 		s.write(t, e, rows, always(1000))
-		v, err := e.OpenView(1)
+		v, err := e.OpenShardView(1)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -337,7 +337,7 @@ func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
 				commit(t, e, false, func(b *Batch) { b.CreateReplica(testDesc(1, "a", "z"), 1, 1, nil) })
 				s.write(t, e, rows, always(1000))
 				settleTables(t, e)
-				v, err := e.OpenView(1)
+				v, err := e.OpenShardView(1)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -374,7 +374,7 @@ func TestPassesEndWhereGarbageCannotBeDropped(t *testing.T) {
 		key := []byte{layout.SpaceLocal, 0xf0}
 		rowSet{}.write(t, e, 1, always(10))
 		err := e.db.Set(key, noise(1, 100<<10), pebble.NoSync)
-		v, verr := e.OpenView(1)
+		v, verr := e.OpenShardView(1)
 		if err := errors.Join(err, verr); err != nil {
 			t.Fatal(err)
 		}

@@ -201,7 +201,7 @@ func TestRemovedAndUninitialisedReplicasLoad(t *testing.T) {
 	if err != nil || len(states) != 2 {
 		t.Fatal(states, err)
 	}
-	if states[0].Shard != 7 || states[0].Desc == nil || states[0].Applied.Stamp != 100 ||
+	if states[0].Shard != 7 || states[0].Desc == nil || states[0].Applied.Timestamp != 100 ||
 		states[0].Hard != (raftpb.HardState{Term: InitialTerm, Commit: InitialIndex}) ||
 		fmt.Sprint(states[0].Applied.Conf.Voters, states[0].Applied.Conf.Learners) != "[1 2] [3]" {
 		t.Fatalf("%+v", states[0])

@@ -85,8 +85,8 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 		}
 		return errors.Join(err, it.Close())
 	}
-	inView := func(e *Engine, read func(*View) error) error {
-		v, err := e.OpenView(3)
+	inView := func(e *Engine, read func(*ShardView) error) error {
+		v, err := e.OpenShardView(3)
 		if err != nil {
 			return err
 		}
@@ -110,10 +110,10 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 			return err
 		},
 		"view": func(_ *testing.T, e *Engine, _ []byte) error {
-			return inView(e, func(v *View) error { return drain(v.NewIter(v.Desc().Start, v.Desc().End)) })
+			return inView(e, func(v *ShardView) error { return drain(v.NewIter(v.Desc().Start, v.Desc().End)) })
 		},
 		"snapshot": func(_ *testing.T, e *Engine, _ []byte) error {
-			return inView(e, func(v *View) error {
+			return inView(e, func(v *ShardView) error {
 				_, _, err := v.Chunk(0, v.Desc().Start, 1<<20)
 				return err
 			})

@@ -68,9 +68,9 @@ type RequestReader = replicas.RequestReader
 // NewRequestReader returns a RequestReader, which the caller must close.
 func (e *Engine) NewRequestReader() RequestReader { return replicas.NewRequestReader(e.db) }
 
-// Parts reads a shard's participant records of cross-shard batches, ordered by name.
-func (e *Engine) Parts(shard base.ShardID) (out [][]byte, err error) {
-	return replicas.Parts(e.db, shard)
+// Participants reads a shard's participant records of cross-shard batches, ordered by name.
+func (e *Engine) Participants(shard base.ShardID) (out [][]byte, err error) {
+	return replicas.Participants(e.db, shard)
 }
 
 // OpenLog opens the Raft log of a replica that LoadReplicas has returned or that has just been created. It costs a few seeks,

@@ -11,7 +11,7 @@ import (
 )
 
 // Hazard: the process had no descriptor left for a moment, and a replica was faulted, or the process ended.
-func TestAPassingShortageIsWaitedFor(t *testing.T) {
+func TestATransientShortageIsWaitedFor(t *testing.T) {
 	for _, errno := range []syscall.Errno{syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM} {
 		t.Run(errno.Error(), func(t *testing.T) {
 			fs := NewMemFS()

@@ -93,22 +93,22 @@ func source(t testing.TB, e *Engine, rows, sessions int) *base.Descriptor {
 		for i := range sessions {
 			putSession(b, 7, i, fmt.Sprintf("session %d", i))
 		}
-		b.SetApplied(7, &AppliedState{Index: 50, Term: 8, Conf: ConfStateOf(d), Stamp: 99,
+		b.SetApplied(7, &AppliedState{Index: 50, Term: 8, Conf: ConfStateOf(d), Timestamp: 99,
 			Stats: Stats{PutOps: uint64(rows)}})
 	})
 	return d
 }
 
-func mustView(t testing.TB, e *Engine, shard base.ShardID) *View {
+func mustView(t testing.TB, e *Engine, shard base.ShardID) *ShardView {
 	t.Helper()
-	v, err := e.OpenView(shard)
+	v, err := e.OpenShardView(shard)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return v
 }
 
-func closeView(t testing.TB, v *View) {
+func closeView(t testing.TB, v *ShardView) {
 	t.Helper()
 	if err := v.Close(); err != nil {
 		t.Fatal(err)
@@ -116,14 +116,14 @@ func closeView(t testing.TB, v *View) {
 }
 
 // metaOf is the meta of a snapshot of a view for replica 3 on store 3.
-func metaOf(v *View) *SnapshotMeta {
+func metaOf(v *ShardView) *SnapshotMeta {
 	return &SnapshotMeta{
 		Shard: v.Desc().Shard, From: 1, To: 3, FromStore: 1, ToStore: 3, RaftTerm: 9,
 		Desc: v.Desc(), Applied: v.Applied(), ApproxBytes: v.ApproxBytes(),
 	}
 }
 
-func allChunks(t testing.TB, v *View, target func() int) (chunks []*Chunk) {
+func allChunks(t testing.TB, v *ShardView, target func() int) (chunks []*Chunk) {
 	t.Helper()
 	var from []byte
 	for seq := uint32(0); ; seq++ {
@@ -237,7 +237,7 @@ func TestASnapshotGivesTheSameShardOnAnotherStore(t *testing.T) {
 	st := mustInstall(t, dst, installOf(s))
 	closeView(t, v)
 	if st.Hard != (raftpb.HardState{Term: 9, Vote: 2, Commit: 50}) || st.Truncated.Index != 50 || st.Truncated.Term != 8 ||
-		fmt.Sprint(st.Truncated.Conf) != fmt.Sprint(ConfStateOf(d)) || st.Applied.Stamp != 99 {
+		fmt.Sprint(st.Truncated.Conf) != fmt.Sprint(ConfStateOf(d)) || st.Applied.Timestamp != 99 {
 		t.Fatalf("%+v", st)
 	}
 	noStaging(t, fs)
@@ -388,7 +388,7 @@ func randomState(t *testing.T, rng *rand.Rand, e *Engine, d *base.Descriptor, id
 	}
 	commit(t, e, true, func(b *Batch) {
 		_, last := l.Bounds()
-		b.SetApplied(d.Shard, &AppliedState{Index: last, Term: 6, Conf: ConfStateOf(d), Stamp: rng.Uint64()})
+		b.SetApplied(d.Shard, &AppliedState{Index: last, Term: 6, Conf: ConfStateOf(d), Timestamp: rng.Uint64()})
 	})
 }
 

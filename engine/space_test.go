@@ -287,7 +287,7 @@ func TestAStoreThatAFullDiskHasEndedStartsAgainWithTheReserveFreed(t *testing.T)
 }
 
 // What a store uses does not change by its being opened again, and what it gave back is never counted below zero.
-func TestDiskStatsCountSeparatedValuesOfEarlierLives(t *testing.T) {
+func TestDiskStatsCountSeparatedValuesOfEarlierIncarnations(t *testing.T) {
 	const rows, size = 100, 10_000
 	rng, _ := seeded(t)
 	value := make([]byte, size) // that does not compress

@@ -27,7 +27,7 @@ func TestASplitReplicaIsWhatBootReads(t *testing.T) {
 				}
 				b.CreateUninitialised(8, 1, hard)
 			})
-			side := SplitRight{Desc: right, Replica: 1, Stamp: 99, Stats: Stats{PutBytes: 5, PutOps: 2}, Hard: hard}
+			side := SplitRight{Desc: right, Replica: 1, Timestamp: 99, Stats: Stats{PutBytes: 5, PutOps: 2}, Hard: hard}
 			commit(t, e, true, func(b *Batch) { b.SplitReplica(7, side) })
 			got, ok, err := e.ReplicaState(8)
 			if err != nil || !ok || !reflect.DeepEqual(got, side.State()) {

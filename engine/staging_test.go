@@ -313,7 +313,7 @@ func TestMetaThatContradictsItselfIsNotStaged(t *testing.T) {
 	source(t, src, 1, 0)
 	v := mustView(t, src, 7)
 	defer closeView(t, v)
-	for name, mend := range map[string]func(m *SnapshotMeta){
+	for name, repair := range map[string]func(m *SnapshotMeta){
 		"other shard":     func(m *SnapshotMeta) { m.Shard = 8 },
 		"not listed":      func(m *SnapshotMeta) { m.To = 9 },
 		"another store's": func(m *SnapshotMeta) { m.ToStore = 2 },
@@ -328,7 +328,7 @@ func TestMetaThatContradictsItselfIsNotStaged(t *testing.T) {
 		},
 	} {
 		m := metaOf(v)
-		mend(m)
+		repair(m)
 		if _, err := dst.NewStaging(m, [16]byte{1}); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%s: %v", name, err)
 		}

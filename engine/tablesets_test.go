@@ -22,7 +22,7 @@ func TestAnIngestionSurvivesACrashAtAnyMoment(t *testing.T) {
 	fs, set := NewMemFS(), TableSet{Shard: 7, ID: 0xabc, Version: 99}
 	e, d := mustOpen(t, testOptions(t, fs)), testDesc(7, "a", "z")
 	commit(t, e, true, func(b *Batch) { b.CreateReplica(d, d.Replicas[0].Replica, 1, nil) })
-	next := AppliedState{Index: InitialIndex + 2, Term: InitialTerm, Conf: ConfStateOf(d), Stamp: set.Version}
+	next := AppliedState{Index: InitialIndex + 2, Term: InitialTerm, Conf: ConfStateOf(d), Timestamp: set.Version}
 	must := func(err error) {
 		t.Helper()
 		if err != nil {

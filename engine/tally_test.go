@@ -9,11 +9,13 @@ import (
 )
 
 func TestATallyKnowsWhatOthersRemember(t *testing.T) {
-	told := func(count, life uint64) *Tally { return &Tally{Store: 1, Count: count, Lives: []Life{{ID: life}}} }
-	own := &Tally{Store: 1, Count: 50, Lives: []Life{{ID: 7, From: 0}, {ID: 8, From: 20}, {ID: 9, From: 30}}}
+	told := func(count, incarnation uint64) *Tally {
+		return &Tally{Store: 1, Count: count, Incarnations: []Incarnation{{ID: incarnation}}}
+	}
+	own := &Tally{Store: 1, Count: 50, Incarnations: []Incarnation{{ID: 7, From: 0}, {ID: 8, From: 20}, {ID: 9, From: 30}}}
 	long := &Tally{Store: 1, Count: 200}
-	for i := range uint64(layout.MaxLives) {
-		long.Lives = append(long.Lives, Life{ID: 100 + i, From: 100 + i})
+	for i := range uint64(layout.MaxIncarnations) {
+		long.Incarnations = append(long.Incarnations, Incarnation{ID: 100 + i, From: 100 + i})
 	}
 	for _, c := range []struct {
 		name       string
@@ -52,15 +54,15 @@ func TestTalliesOutliveTheProcess(t *testing.T) {
 	if err := e.WriteIdent(Ident{Cluster: base.ClusterID{1}, Store: 1}); err != nil {
 		t.Fatal(err)
 	}
-	raise := func(life, want uint64) {
+	raise := func(incarnation, want uint64) {
 		t.Helper()
-		if got, err := e.RaiseTally(life); err != nil || got.Count != want {
+		if got, err := e.RaiseTally(incarnation); err != nil || got.Count != want {
 			t.Fatalf("tally %d, want %d: %v", got.Count, want, err)
 		}
 	}
-	record := func(s base.StoreID, count, life uint64) {
+	record := func(s base.StoreID, count, incarnation uint64) {
 		t.Helper()
-		if err := e.RecordTally(Tally{Store: s, Count: count, Lives: []Life{{ID: life}}}); err != nil {
+		if err := e.RecordTally(Tally{Store: s, Count: count, Incarnations: []Incarnation{{ID: incarnation}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -79,16 +81,16 @@ func TestTalliesOutliveTheProcess(t *testing.T) {
 	raise(6, 3)
 	id, _ := e.Ident()
 	want := []Tally{
-		{Store: 1, Count: 3, Lives: []Life{{ID: 5, From: 0}, {ID: 6, From: 2}}},
-		{Store: 2, Count: 9, Lives: []Life{{ID: 1, From: 0}}},
+		{Store: 1, Count: 3, Incarnations: []Incarnation{{ID: 5, From: 0}, {ID: 6, From: 2}}},
+		{Store: 2, Count: 9, Incarnations: []Incarnation{{ID: 1, From: 0}}},
 	}
 	if !reflect.DeepEqual(id.Tallies, want) {
 		t.Errorf("%v, want %v", id.Tallies, want)
 	}
-	for life := range uint64(100) {
-		raise(1000+life, 4+life)
+	for incarnation := range uint64(100) {
+		raise(1000+incarnation, 4+incarnation)
 	}
-	if id, _ = e.Ident(); len(id.TallyOf(1).Lives) != layout.MaxLives || id.TallyOf(1).Lives[0].ID != 1000+100-layout.MaxLives {
-		t.Errorf("%d lives from %v", len(id.TallyOf(1).Lives), id.TallyOf(1).Lives[0])
+	if id, _ = e.Ident(); len(id.TallyOf(1).Incarnations) != layout.MaxIncarnations || id.TallyOf(1).Incarnations[0].ID != 1000+100-layout.MaxIncarnations {
+		t.Errorf("%d lives from %v", len(id.TallyOf(1).Incarnations), id.TallyOf(1).Incarnations[0])
 	}
 }

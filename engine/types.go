@@ -38,8 +38,8 @@ type (
 	MergeRecord = layout.MergeRecord
 	// Session is the record of one client session in one shard.
 	Session = layout.Session
-	// PartName identifies a participant record of a cross-shard batch within a shard.
-	PartName = layout.PartName
+	// ParticipantName identifies a participant record of a cross-shard batch within a shard.
+	ParticipantName = layout.ParticipantName
 	// SnapshotMeta is the header of a Raft snapshot.
 	SnapshotMeta = layout.SnapshotMeta
 )
@@ -62,8 +62,8 @@ type (
 	PeerRecord = layout.PeerRecord
 	// Tally is a store's write counter, by which peers detect that the store was rolled back to an old copy.
 	Tally = layout.Tally
-	// Life is one process run of a store during which its write counter grew.
-	Life = layout.Life
+	// Incarnation is one process run of a store during which its write counter grew.
+	Incarnation = layout.Incarnation
 	// Fence is the tombstone of a store that is permanently gone.
 	Fence = layout.Fence
 	// FenceChange is one atomic change of the fences and of the recovery record.

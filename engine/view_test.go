@@ -19,7 +19,7 @@ import (
 )
 
 // viewRows reads all of a view, through chunks or through its iterator.
-func viewRows(t testing.TB, v *View, rng *rand.Rand) (rows []row) {
+func viewRows(t testing.TB, v *ShardView, rng *rand.Rand) (rows []row) {
 	t.Helper()
 	if rng.IntN(2) == 0 {
 		it, err := v.NewIter(v.Desc().Start, v.Desc().End)
@@ -61,7 +61,7 @@ func TestAViewIsExactWhateverHappensToItsShard(t *testing.T) {
 	d := source(t, e, 400, 10)
 	source(t, other, 100, 5)
 	type open struct {
-		v    *View
+		v    *ShardView
 		want []row
 	}
 	var views []open
@@ -70,7 +70,7 @@ func TestAViewIsExactWhateverHappensToItsShard(t *testing.T) {
 		index++
 		switch rng.IntN(12) {
 		case 0, 1:
-			v, err := e.OpenView(7)
+			v, err := e.OpenShardView(7)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -128,7 +128,7 @@ func TestAViewIsExactWhateverHappensToItsShard(t *testing.T) {
 			})
 		}
 		commit(t, e, false, func(b *Batch) {
-			b.SetApplied(7, &AppliedState{Index: index, Term: 8, Conf: ConfStateOf(d), Stamp: 1})
+			b.SetApplied(7, &AppliedState{Index: index, Term: 8, Conf: ConfStateOf(d), Timestamp: 1})
 		})
 	}
 	for _, o := range views {
@@ -159,7 +159,7 @@ func TestViewsMeetExcises(t *testing.T) {
 	for g := range 3 {
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				v, err := e.OpenView(7)
+				v, err := e.OpenShardView(7)
 				if errors.Is(err, ErrViewLost) {
 					refused[g]++
 					continue
@@ -219,7 +219,7 @@ func TestAViewOverARangeBeingReplacedIsRefusedUntilThatIsDone(t *testing.T) {
 	e := newEngine(t)
 	d := source(t, e, 10, 0)
 	_, done := e.views.Announce(pebble.KeyRange{Start: dataKey("a", 3), End: dataKey("a", 4)})
-	if _, err := e.OpenView(7); !errors.Is(err, ErrViewLost) {
+	if _, err := e.OpenShardView(7); !errors.Is(err, ErrViewLost) {
 		t.Fatal(err)
 	}
 	done()
@@ -237,7 +237,7 @@ func TestTheAppliedStateOfAViewIsThatOfItsData(t *testing.T) {
 		b := e.NewBatch()
 		defer b.Close()
 		b.Put(key, ValueHeader{Version: index}, nil)
-		b.SetApplied(7, &AppliedState{Index: index, Term: 8, Conf: ConfStateOf(d), Stamp: index})
+		b.SetApplied(7, &AppliedState{Index: index, Term: 8, Conf: ConfStateOf(d), Timestamp: index})
 		return e.Commit(b, false)
 	}
 	if err := write(51); err != nil {
@@ -273,16 +273,16 @@ func TestTheAppliedStateOfAViewIsThatOfItsData(t *testing.T) {
 
 func TestAViewNeedsAReplica(t *testing.T) {
 	e := newEngine(t)
-	if _, err := e.OpenView(7); !errors.Is(err, ErrNoReplica) {
+	if _, err := e.OpenShardView(7); !errors.Is(err, ErrNoReplica) {
 		t.Fatal(err)
 	}
 	commit(t, e, true, func(b *Batch) { b.CreateUninitialised(7, 3, hardOf(4)) })
-	if _, err := e.OpenView(7); !errors.Is(err, ErrNoReplica) {
+	if _, err := e.OpenShardView(7); !errors.Is(err, ErrNoReplica) {
 		t.Fatal(err)
 	}
 }
 
-func TestAViewKeepsToItsRangeAndItsLife(t *testing.T) {
+func TestAViewKeepsToItsRangeAndItsLifetime(t *testing.T) {
 	e := newEngine(t)
 	d := source(t, e, 10, 0)
 	v := mustView(t, e, 7)
@@ -337,7 +337,7 @@ func TestADamagedSourceIsNotSent(t *testing.T) {
 			if err != nil {
 				continue // found at once
 			}
-			v, err := e.OpenView(7)
+			v, err := e.OpenShardView(7)
 			if err == nil {
 				var chunk *Chunk
 				chunk, _, err = v.Chunk(0, nil, 1<<20)

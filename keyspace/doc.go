@@ -43,7 +43,7 @@
 //	permit.go     the check of each read against the users
 //	limits.go     the limits on one request
 //	errors.go     etcd's errors
-//	spilled.go    writes whose responses are built in a temporary file
+//	spooled.go    writes whose responses are built in a temporary file
 //	serializable.go  reads from local replicas
 //	status.go     what a node knows about a keyspace, with or without a quorum
 //	forward.go    the way from any node to the sequencer

@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/keyspace/internal/versions"
 	"github.com/shardd/shardd/keyspace/internal/watch"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 // headTimeout bounds one read of the head. It outlasts an election.
@@ -63,9 +63,9 @@ func (s *Service) newKeyspace(name string, stored rows.Tables, h *rows.Head) *Ke
 
 	serial := s.serials.Add(1) // identifies the keyspace in the node's caches
 	keys := reads.Keys{Rows: k.rows, Versions: versions.NewReader(k.rows, s.versions, serial, s.cfg.Scans), Memory: k.memory}
-	files := spill.Space{Create: s.cfg.NewScratchFile, Account: k.memory, MaxMessageBytes: s.cfg.MaxResponseBytes}
+	files := spool.Space{Create: s.cfg.NewScratchFile, Account: k.memory, MaxMessageBytes: s.cfg.MaxResponseBytes}
 	k.reads = reads.New(reads.Config{
-		Keys: keys, Counts: s.indexes, Serial: serial, CountBytes: s.cfg.CacheBytes / 8, Spill: files,
+		Keys: keys, Counts: s.indexes, Serial: serial, CountBytes: s.cfg.CacheBytes / 8, Spool: files,
 		ReadHead: k.readHead, HeadAtReplica: k.headAtReplica, Header: k.header, Permit: k.permitRead, HeadAndUsers: k.headAndUsers,
 		Hold: k.holdHistory, Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start,
 	})
@@ -76,7 +76,7 @@ func (s *Service) newKeyspace(name string, stored rows.Tables, h *rows.Head) *Ke
 	k.feed = watch.NewFeed(h, watch.Config{
 		Node: s.cfg.Node, Rows: watched, Versions: versions.NewReader(watched, s.versions, serial, s.cfg.Scans),
 		Head: k.head, Header: k.watchHeader, Sequencer: remoteSequencer{k},
-		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: files, Denial: k.watchDenial,
+		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spool: files, Denial: k.watchDenial,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 		Pages: s.pages, Serial: serial, Scans: withScanOwner(k.ctx, name),
 	})

@@ -108,11 +108,11 @@ func (s *Service) SmallTxn(ctx context.Context, name string, t *etcdpb.TxnReques
 	var out Output
 	defer out.Release()
 	resp, err := s.Txn(ctx, name, t, &out)
-	if err != nil || out.Spilled == nil {
+	if err != nil || out.Spooled == nil {
 		return resp, err
 	}
 	resp = &etcdpb.TxnResponse{}
-	err = out.Spilled.Decode(resp)
+	err = out.Spooled.Decode(resp)
 	return resp, toStatus(ctx, err)
 }
 
@@ -145,8 +145,8 @@ func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.Delete
 	return reads.OnlyDeletion(txn), nil
 }
 
-// sweepPoll is how often a physical compaction looks whether the sweep has ended.
-const sweepPoll = 20 * time.Millisecond
+// purgePoll is how often a physical compaction looks whether the sweep has ended.
+const purgePoll = 20 * time.Millisecond
 
 // Compact discards the history below a revision. A physical compaction returns once the rows are deleted.
 func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.CompactionRequest) (*etcdpb.CompactionResponse, error) {
@@ -160,10 +160,10 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 			if err != nil {
 				return nil, err
 			}
-			if h.Pruned.Rev > c.Revision && h.Swept.Rev >= c.Revision {
-				return resp, tail.AwaitIndexed(ctx, k.rows.From(nil), h, sweepPoll)
+			if h.Pruned.Rev > c.Revision && h.Purged.Rev >= c.Revision {
+				return resp, tail.AwaitIndexed(ctx, k.rows.From(nil), h, purgePoll)
 			}
-			ctxutil.Sleep(ctx, sweepPoll)
+			ctxutil.Sleep(ctx, purgePoll)
 		}
 	})
 	// The compaction has happened, so the error must not be one that says the opposite.

@@ -31,7 +31,7 @@ import (
 	"github.com/shardd/shardd/keyspace/internal/versions"
 	"github.com/shardd/shardd/keyspace/internal/watch"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 	"github.com/shardd/shardd/keyspace/users"
 	"github.com/shardd/shardd/router"
 )
@@ -52,11 +52,11 @@ type Config struct {
 	Recoveries   catalog.Recoveries
 	Dial         func(base.StoreID) (grpc.ClientConnInterface, error)
 	// NewScratchFile creates the file in which many keys are sorted, or a large response waits for its client.
-	NewScratchFile func() (spill.ScratchFile, error)
+	NewScratchFile func() (spool.ScratchFile, error)
 	// ScratchRoom returns how many more bytes such files may take.
 	ScratchRoom func() uint64
 	// NewExportFile creates the file in which the keys of a snapshot or a hash are sorted.
-	NewExportFile func() (spill.ScratchFile, error)
+	NewExportFile func() (spool.ScratchFile, error)
 	// MaxResponseBytes bounds one response.
 	MaxResponseBytes int64
 

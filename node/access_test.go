@@ -135,9 +135,9 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 		t.Error("a restart has changed who may do what")
 	}
 	// Others that find no leader either learn from it.
-	answer, err := ps[2].n.member.Load().receiver.Report(ctx, &pb.ReportRequest{NodeId: 1, AccessVersion: 1})
-	if err != nil || !answer.NotLeader || len(answer.Access) == 0 {
-		t.Errorf("a node with an older document is told %v, %v", answer, err)
+	response, err := ps[2].n.member.Load().receiver.Report(ctx, &pb.ReportRequest{NodeId: 1, AccessVersion: 1})
+	if err != nil || !response.NotLeader || len(response.Access) == 0 {
+		t.Errorf("a node with an older document is told %v, %v", response, err)
 	}
 }
 

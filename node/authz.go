@@ -8,7 +8,7 @@ import (
 	"github.com/shardd/shardd/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/audit"
 	"github.com/shardd/shardd/node/internal/port/authz"
-	"github.com/shardd/shardd/node/internal/port/fence"
+	"github.com/shardd/shardd/node/internal/port/rowguard"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 )
@@ -48,12 +48,12 @@ func (n *Node) openAudit() {
 func newAuthorizer(n *Node) *authz.Authorizer {
 	return authz.New(authz.Config{
 		Engine: n.eng, TLS: n.secure.tls, Audit: n.audit, Limits: n.defaultQuotas(), MoreConnections: n.files.remedy,
-		Fence: n.newFence(), OptionalUserCerts: n.cfg.Etcd.OptionalUserCerts, Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
+		RowGuard: n.newRowGuard(), OptionalUserCerts: n.cfg.Etcd.OptionalUserCerts, Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
 	})
 }
 
-func (n *Node) newFence() *fence.Fence {
-	return fence.New(func() (*router.Router, *catalog.Catalog) {
+func (n *Node) newRowGuard() *rowguard.Guard {
+	return rowguard.New(func() (*router.Router, *catalog.Catalog) {
 		m := n.member.Load()
 		if m == nil {
 			return nil, nil

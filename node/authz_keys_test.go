@@ -291,10 +291,10 @@ type keysTest struct {
 }
 
 // hides fails the test if an answer has a secret.
-func (k *keysTest) hides(what string, at *visitor, answer string) {
+func (k *keysTest) hides(what string, at *visitor, response string) {
 	k.Helper()
-	if strings.Contains(answer, secret) {
-		k.Errorf("%s at n%s tells a key that the caller may not read: %.500s", what, at.name, answer)
+	if strings.Contains(response, secret) {
+		k.Errorf("%s at n%s tells a key that the caller may not read: %.500s", what, at.name, response)
 	}
 }
 
@@ -323,17 +323,17 @@ func (k *keysTest) operate(rng *rand.Rand, r *cellRights, count int) {
 		if o.several == nil && rng.IntN(2) == 0 {
 			op, c := o.onStream(k.shards[rng.IntN(len(k.shards))]), k.ops[at]
 			c.send(op)
-			a, err := c.next()
+			resp, err := c.next()
 			if err != nil {
 				k.Fatalf("%s: %v", what, err)
 			}
-			if denied := a.Flags&wire.FlagDenied != 0; denied == allowed {
-				k.Fatalf("stream: denied %v: %s: %s %q", denied, what, a.Code, a.Payload)
+			if denied := resp.Flags&wire.FlagDenied != 0; denied == allowed {
+				k.Fatalf("stream: denied %v: %s: %s %q", denied, what, resp.Code, resp.Payload)
 			}
-			if a.Code == wire.OK {
+			if resp.Code == wire.OK {
 				o.apply(k.rows)
 			}
-			k.hides(what, v, string(a.Payload))
+			k.hides(what, v, string(resp.Payload))
 			continue
 		}
 		resp, err := o.call(ctx, v.kv())
@@ -377,13 +377,13 @@ func (k *keysTest) operate(rng *rand.Rand, r *cellRights, count int) {
 func (k *keysTest) ask() {
 	ctx := testContext(k.T)
 	for _, v := range k.as {
-		answers := map[string]proto.Message{
+		responses := map[string]proto.Message{
 			pb.AdminService_Top_FullMethodName: &pb.TopRequest{}, pb.AdminService_HotMap_FullMethodName: &pb.HotMapRequest{},
 			pb.AdminService_Health_FullMethodName:        &pb.HealthRequest{Findings: true},
 			pb.AdminService_ClusterStatus_FullMethodName: &pb.ClusterStatusRequest{},
 			pb.AdminService_ListNodes_FullMethodName:     &pb.ListNodesRequest{},
 		}
-		for method, req := range answers {
+		for method, req := range responses {
 			resp := map[string]proto.Message{
 				pb.AdminService_Top_FullMethodName: &pb.TopResponse{}, pb.AdminService_HotMap_FullMethodName: &pb.HotMapResponse{},
 				pb.AdminService_Health_FullMethodName:        &pb.HealthResponse{},

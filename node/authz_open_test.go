@@ -85,39 +85,39 @@ func testChangesOfRightsHoldForWhatIsOpen(t *testing.T) {
 		if err := stream.s.Send(op.Append(rpc.GetBuffer(op.Size()))); err != nil {
 			return "ended"
 		}
-		a, err := stream.next()
+		resp, err := stream.next()
 		switch {
 		case err != nil:
 			return "ended"
-		case a.Flags&wire.FlagDenied != 0:
-			return string(a.Payload)
+		case resp.Flags&wire.FlagDenied != 0:
+			return string(resp.Payload)
 		}
 		return letIn
 	}
-	answers := func() [3]string {
+	responses := func() [3]string {
 		_, err := v.kv().Get(ctx, &pb.GetRequest{Key: []byte("shop/1")})
 		return [3]string{get(), letInOrDenied(err), v.visit(ctx, "/metrics")}
 	}
-	if got := answers(); got != [3]string{letIn, letIn, letIn} {
+	if got := responses(); got != [3]string{letIn, letIn, letIn} {
 		t.Fatalf("at first: %q", got)
 	}
 	applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: shop/}, may: [write]}]}\n")
 	soon(t, "a right that is taken is gone", func() bool {
-		got := answers()
+		got := responses()
 		return strings.Contains(got[0], "may not read") && got[1] == denied && got[2] == letIn
 	})
 	applyRights(t, ps[0], "  - {name: shop}\n")
 	soon(t, "one without grants sees the state and no data", func() bool {
-		got := answers()
+		got := responses()
 		return strings.Contains(got[0], "may not read") && got[1] == denied && got[2] == letIn
 	})
 	applyRights(t, ps[0], shop+"revoked: [{principal: shop}]\n")
 	soon(t, "a revoked principal is out", func() bool {
-		got := answers()
+		got := responses()
 		return got[0] == "shop is revoked" && got[1] == denied && got[2] == denied
 	})
 	applyRights(t, ps[0], shop)
-	soon(t, "rights that are given back hold", func() bool { return answers() == [3]string{letIn, letIn, letIn} })
+	soon(t, "rights that are given back hold", func() bool { return responses() == [3]string{letIn, letIn, letIn} })
 	applyRights(t, ps[0], shop+fmt.Sprintf("revoked: [{serial: %q}]\n", serialOf(t, v.files)))
 	soon(t, "the connection of a revoked certificate ends", func() bool {
 		return get() == "ended" && v.visit(ctx, "/metrics") == denied
@@ -193,8 +193,8 @@ func TestAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
 func testAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	ps := securedProcs(t, ca, 1)
-	const life = 3 * time.Second // certificates know whole seconds
-	files := ca.Issue(pki.Request{Identity: pki.Identity{Principal: "ops"}, From: time.Now(), TTL: life})
+	const lifetime = 3 * time.Second // certificates know whole seconds
+	files := ca.Issue(pki.Request{Identity: pki.Identity{Principal: "ops"}, From: time.Now(), TTL: lifetime})
 	open := &visitor{name: "open", files: files}
 	open.connect(t, ps[0])
 	ctx := testContext(t)
@@ -339,9 +339,9 @@ func testAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
 	get := wire.Op{Code: wire.OpGet, Shard: 2, Version: 1, Req: 1, Key: base.UserKey([]byte("k"))}
 	for _, want := range []string{"", "the token expired", ""} { // the last one after the clock is put right
 		c.send(get)
-		a, err := c.next()
-		if err != nil || (a.Flags&wire.FlagDenied != 0) != (want != "") || !strings.Contains(string(a.Payload), want) {
-			t.Errorf("%v %s %q, want %q", err, a.Code, a.Payload, want)
+		resp, err := c.next()
+		if err != nil || (resp.Flags&wire.FlagDenied != 0) != (want != "") || !strings.Contains(string(resp.Payload), want) {
+			t.Errorf("%v %s %q, want %q", err, resp.Code, resp.Payload, want)
 		}
 		if p.Clock.SetOffset(2 * time.Hour); want != "" {
 			p.Clock.SetOffset(0)

@@ -17,7 +17,7 @@ func TestADeniedScanNamesTheGrantThatWouldAllowIt(t *testing.T) {
 		ps := securedProcs(t, ca, 1)
 		applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: shop/}, may: [read, write]}]}\n")
 		ps[0].splitAsNode(ca, "h")
-		ctx, db := testContext(t), newFenceClient(t, ps[0], ca, "shop").db
+		ctx, db := testContext(t), newGuardedClient(t, ps[0], ca, "shop").db
 		for prefix, grant := range map[string]string{"hr/": "{prefix: hr/}", "zz/": "{prefix: zz/}", "": "to: shop/}"} {
 			for _, opts := range [][]client.ScanOption{nil, {client.Reverse()}, {client.Parallel(2)}} {
 				_, plain := keysIn(db.Prefix([]byte(prefix)).Scan(ctx, opts...))
@@ -42,7 +42,7 @@ func TestBeginAndReadNeedGrantsOnlyOnTheKeysThatTheyUse(t *testing.T) {
 		ps := securedProcs(t, ca, 1)
 		applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: shop/}, may: [read, write]}]}\n")
 		ps[0].splitAsNode(ca, "h")
-		ctx, db := testContext(t), newFenceClient(t, ps[0], ca, "shop").db
+		ctx, db := testContext(t), newGuardedClient(t, ps[0], ca, "shop").db
 		from, to := []byte("shop/from"), []byte("shop/to")
 		testutil.Result(db.All().Put(ctx, from, []byte("pens")))(t)
 

@@ -123,15 +123,15 @@ const (
 const refusedTLS = "remote error: tls: "
 
 // cutOff reports whether a call or visit has met a connection that was closed before its reason was read: the next one tells.
-func cutOff(answer string) bool {
-	return strings.Contains(answer, "broken pipe") || strings.Contains(answer, "connection reset") || strings.Contains(answer, "EOF")
+func cutOff(response string) bool {
+	return strings.Contains(response, "broken pipe") || strings.Contains(response, "connection reset") || strings.Contains(response, "EOF")
 }
 
 // untilTold repeats a question that was cut off.
 func untilTold(ctx context.Context, ask func() string) string {
 	for {
-		if answer := ask(); !cutOff(answer) || ctx.Err() != nil {
-			return answer
+		if response := ask(); !cutOff(response) || ctx.Err() != nil {
+			return response
 		}
 	}
 }
@@ -208,11 +208,11 @@ func (v *visitor) operate(ctx context.Context) string {
 		return err.Error()
 	}
 	c := &opClient{s: s}
-	a, err := c.next()
+	resp, err := c.next()
 	switch {
 	case err != nil:
 		return err.Error()
-	case a.Flags&wire.FlagDenied != 0:
+	case resp.Flags&wire.FlagDenied != 0:
 		return denied
 	}
 	return letIn
@@ -408,12 +408,12 @@ tokenKeys: [{name: k, key: %q}]
 	for i, v := range all {
 		wg.Go(func() {
 			for route, ask := range routes {
-				answer := ask(v)
+				response := ask(v)
 				mu.Lock()
 				if got[route] == nil {
 					got[route] = make([]string, len(all))
 				}
-				got[route][i] = answer
+				got[route][i] = response
 				mu.Unlock()
 			}
 		})

@@ -21,7 +21,7 @@ import (
 func createAll(slot int, keys ...string) wire.Op {
 	op := wire.Op{
 		Code: wire.OpBatch, Flags: wire.FlagSession, Key: base.UserKey([]byte(keys[0])),
-		Session: wire.Session{Slot: uint64(slot), Sequence: 1, Born: wire.StampAt(time.Now())},
+		Session: wire.Session{Slot: uint64(slot), Sequence: 1, Born: wire.TimestampAt(time.Now())},
 	}
 	for _, k := range keys {
 		for _, code := range []wire.OpCode{wire.OpCheckAbsent, wire.OpPut} {
@@ -37,35 +37,35 @@ type losesFirst struct {
 	lost bool
 }
 
-func (s *losesFirst) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *losesFirst) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if !s.lost {
 		s.lost = true
-		done(wire.Answer{}, mux.ErrBroken)
+		done(wire.Response{}, mux.ErrBroken)
 		return
 	}
 	s.Sender.Send(ctx, to, op, done)
 }
 
 // sendCopy sends a write as a client does that does not know what an earlier copy has done.
-func sendCopy(t *testing.T, p *proc, op wire.Op) wire.Answer {
+func sendCopy(t *testing.T, p *proc, op wire.Op) wire.Response {
 	t.Helper()
 	m := p.member()
-	a, err := router.New(router.Config{Directory: m.routes, Sender: &losesFirst{Sender: m.local}, CrossShard: true}).Do(testContext(t), op)
+	resp, err := router.New(router.Config{Directory: m.routes, Sender: &losesFirst{Sender: m.local}, CrossShard: true}).Do(testContext(t), op)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return a
+	return resp
 }
 
 // versionOfAll returns the one version that all keys of a batch have, 0 if all are absent.
 func versionOfAll(t *testing.T, p *proc, op wire.Op) (version uint64) {
 	t.Helper()
 	for i, s := range wire.Steps(op.Value) {
-		a, err := p.member().router.Do(testContext(t), wire.Op{Code: wire.OpGet, Key: s.Key})
-		if err != nil || i > 0 && a.Arg != version {
-			t.Fatalf("%q has version %d, the key before it %d: %v", s.Key, a.Arg, version, err)
+		resp, err := p.member().router.Do(testContext(t), wire.Op{Code: wire.OpGet, Key: s.Key})
+		if err != nil || i > 0 && resp.Arg != version {
+			t.Fatalf("%q has version %d, the key before it %d: %v", s.Key, resp.Arg, version, err)
 		}
-		version = a.Arg
+		version = resp.Arg
 	}
 	return version
 }
@@ -88,7 +88,7 @@ type dyingSender struct {
 	late []wire.Op
 }
 
-func (s *dyingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *dyingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
@@ -99,7 +99,7 @@ func (s *dyingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, do
 		if s.shards&(1<<s.sent) == 0 {
 			s.late = append(s.late, *op)
 		} else {
-			s.Sender.Send(ctx, to, op, func(wire.Answer, error) {})
+			s.Sender.Send(ctx, to, op, func(wire.Response, error) {})
 		}
 		if s.sent++; s.sent == 3 {
 			close(s.dead)
@@ -120,8 +120,8 @@ func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 	m := p.member()
 	type death struct {
 		*dyingSender
-		op     wire.Op
-		answer chan wire.Answer
+		op       wire.Op
+		response chan wire.Response
 	}
 	var deaths []death
 	for _, step := range []wire.OpCode{wire.OpResolve, wire.OpPrepare} {
@@ -129,7 +129,7 @@ func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 			n := fmt.Sprint(len(deaths))
 			d := death{
 				&dyingSender{Sender: m.local, step: step, shards: shards, dead: make(chan struct{})},
-				createAll(1+len(deaths), "k000/"+n, "k001/"+n, "k002/a"+n, "k002/z"+n), make(chan wire.Answer, 1),
+				createAll(1+len(deaths), "k000/"+n, "k001/"+n, "k002/a"+n, "k002/z"+n), make(chan wire.Response, 1),
 			}
 			r := router.New(router.Config{Directory: m.routes, Sender: d})
 			rt, err := r.Locate(testContext(t), d.op.Key)
@@ -139,11 +139,11 @@ func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 			op := d.op
 			op.Code, op.Shard, op.Version = wire.OpTransact, rt.Desc.Shard, rt.Desc.Epoch.Version
 			c := txn.New(txn.Config{Node: 9, Store: m.store, Router: r, Clock: m.clock, Logger: slog.New(slog.DiscardHandler)})
-			c.Coordinate(op, "", func(a wire.Answer) { d.answer <- a })
+			c.Coordinate(op, "", func(resp wire.Response) { d.response <- resp })
 			select {
 			case <-d.dead:
 			case <-testContext(t).Done():
-				t.Fatalf("no %s was sent: %+v", step, <-d.answer)
+				t.Fatalf("no %s was sent: %+v", step, <-d.response)
 			}
 			c.Drain(0)
 			deaths = append(deaths, d)
@@ -152,7 +152,7 @@ func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 	splitByJob(p, "k002/m")
 	mergeFirst(t, p)
 	for _, d := range deaths {
-		told, version := <-d.answer, versionOfAll(t, p, d.op)
+		told, version := <-d.response, versionOfAll(t, p, d.op)
 		if told.Code == wire.OK && version != told.Arg || d.step == wire.OpPrepare && d.shards != 7 && version != 0 {
 			t.Errorf("%s reached shards %03b: the client was told %s %d, the keys have %d", d.step, d.shards, told.Code, told.Arg, version)
 		}
@@ -165,8 +165,8 @@ func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 		}
 	}
 	eventually(t, "all records go, though no coordinator has sent a Forget", func(context.Context) error {
-		if left := m.store.Parts(); len(left) > 0 {
-			return fmt.Errorf("%s has %+v", left[0].Shard, left[0].Parts.All()[0].Part)
+		if left := m.store.Participants(); len(left) > 0 {
+			return fmt.Errorf("%s has %+v", left[0].Shard, left[0].Participants.All()[0].Participant)
 		}
 		return nil
 	})
@@ -179,19 +179,19 @@ type overtakingSender struct {
 	late     *wire.Op
 }
 
-func (s *overtakingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *overtakingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if op.Code == wire.OpPrepare {
 		if s.prepares++; s.prepares == 2 {
 			late := *op
 			s.late = &late
-			done(wire.Answer{}, mux.ErrBroken)
+			done(wire.Response{}, mux.ErrBroken)
 			return
 		}
 	}
 	if late := s.late; op.Code == wire.OpResolve && late != nil {
 		s.late = nil
-		s.Sender.Send(ctx, to, op, func(a wire.Answer, err error) {
-			go s.Sender.Send(ctx, to, late, func(wire.Answer, error) { done(a, err) })
+		s.Sender.Send(ctx, to, op, func(resp wire.Response, err error) {
+			go s.Sender.Send(ctx, to, late, func(wire.Response, error) { done(resp, err) })
 		})
 		return
 	}
@@ -214,8 +214,8 @@ func TestAnAbortEndsAPrepareThatItHasOvertaken(t *testing.T) {
 		}
 		op.Code, op.Shard, op.Version = wire.OpTransact, rt.Desc.Shard, rt.Desc.Epoch.Version
 		c := txn.New(txn.Config{Node: 9, Store: m.store, Router: r, Clock: m.clock, Logger: slog.New(slog.DiscardHandler)})
-		var told wire.Answer
-		c.Coordinate(op, "", func(a wire.Answer) { told = a })
+		var told wire.Response
+		c.Coordinate(op, "", func(resp wire.Response) { told = resp })
 		c.Drain(time.Minute)
 		if told.Code != wire.ConditionFailed || sender.prepares != 2 || sender.late != nil {
 			t.Fatalf("the client was told %+v after %d Prepares", told, sender.prepares)
@@ -236,7 +236,7 @@ func testACopyOfAWriteHappensOnceWhateverBecomesOfItsShard(t *testing.T) {
 	settled(t, p, 2)
 	// In one shard, in two, in one on the right, and one that fails on a key that is removed afterwards.
 	writes := []wire.Op{createAll(1, "a", "c"), createAll(2, "d", "x"), createAll(3, "y"), createAll(4, "e", "y")}
-	var first []wire.Answer
+	var first []wire.Response
 	for _, op := range writes {
 		first = append(first, sendCopy(t, p, op))
 	}
@@ -246,8 +246,8 @@ func testACopyOfAWriteHappensOnceWhateverBecomesOfItsShard(t *testing.T) {
 	check := func(after string) {
 		t.Helper()
 		for i, op := range writes {
-			if a := sendCopy(t, p, op); a.Code != first[i].Code || a.Arg != first[i].Arg || versionOfAll(t, p, op) != 0 {
-				t.Fatalf("after %s a copy of write %d got %+v, the first one %+v", after, i, a, first[i])
+			if resp := sendCopy(t, p, op); resp.Code != first[i].Code || resp.Arg != first[i].Arg || versionOfAll(t, p, op) != 0 {
+				t.Fatalf("after %s a copy of write %d got %+v, the first one %+v", after, i, resp, first[i])
 			}
 		}
 	}

@@ -294,7 +294,7 @@ func TestALargeResponseLetsSmallOnesPass(t *testing.T) {
 			t.Errorf("the results came in the order %v, in messages of up to %d bytes", c.order, c.largest)
 		}
 		c.want("a response that was cancelled midway", c.await(dropped, nil), codes.Canceled)
-		if n := p.n.requests.AnswerBytes(); n != 0 {
+		if n := p.n.requests.ResponseBytes(); n != 0 {
 			t.Errorf("%d bytes of responses are still counted", n)
 		}
 	})
@@ -341,12 +341,12 @@ func TestAClientThatDoesNotReadItsResultsHoldsBoundedMemory(t *testing.T) {
 			}
 			c.send(calls...)
 			time.Sleep(400 * time.Millisecond) // the node's intake does not know this connection, and would soon call it gone
-			if n := built.Load(); n < rpc.StreamWindow || n > p.n.memory.answers+rpc.StreamWindow {
-				t.Errorf("the node has built %d bytes of responses, and has %d for them", n, p.n.memory.answers)
+			if n := built.Load(); n < rpc.StreamWindow || n > p.n.memory.responses+rpc.StreamWindow {
+				t.Errorf("the node has built %d bytes of responses, and has %d for them", n, p.n.memory.responses)
 			}
 			leave()
 			time.Sleep(50 * time.Millisecond)
-			if n := p.n.requests.AnswerBytes(); n != 0 {
+			if n := p.n.requests.ResponseBytes(); n != 0 {
 				t.Errorf("%d bytes are still counted after the client has left", n)
 			}
 		})
@@ -431,8 +431,8 @@ principals: [{name: ops, grants: [{admin: true}]}, {name: shop, grants: [{on: {p
 			version = int(resp.Version)
 		}
 		keys := fmt.Sprintf("tokenKeys: [{name: k1, key: %q}]\n", signer.Key())
-		bearer := func(life time.Duration) string {
-			token, err := signer.Token(pki.Identity{Cluster: ca.Cluster, Principal: "shop"}, time.Now(), life)
+		bearer := func(lifetime time.Duration) string {
+			token, err := signer.Token(pki.Identity{Cluster: ca.Cluster, Principal: "shop"}, time.Now(), lifetime)
 			testutil.Must(t, err)
 			return "Bearer " + token
 		}
@@ -566,7 +566,7 @@ func TestACallCommitsAboveWhatItsClientHasSeen(t *testing.T) {
 		p := startSettled(t, 1, 1)[0]
 		c := openCalls(testContext(t), t, p.conn)
 		putAfter := func(ahead time.Duration) (seen, version uint64) {
-			seen = wire.StampAt(p.Clock.Wall().Add(ahead))
+			seen = wire.TimestampAt(p.Clock.Wall().Add(ahead))
 			call, resp := c.call(putOf("a")), new(pb.PutResponse)
 			testutil.Must(t, c.s.Send(&pb.CallsRequest{Calls: []*pb.Call{call}, Seen: &pb.Seen{Version: seen, Issuer: 1}}))
 			testutil.Must(t, c.await(call, resp))
@@ -575,7 +575,7 @@ func TestACallCommitsAboveWhatItsClientHasSeen(t *testing.T) {
 		if seen, version := putAfter(time.Second); version <= seen || c.seen.GetVersion() < version || c.seen.Issuer != 1 {
 			t.Errorf("after %d, a put has version %d, and its message has %v", seen, version, c.seen)
 		}
-		if _, version := putAfter(time.Hour); version > wire.StampAt(p.Clock.Wall().Add(time.Minute)) {
+		if _, version := putAfter(time.Hour); version > wire.TimestampAt(p.Clock.Wall().Add(time.Minute)) {
 			t.Errorf("a version that a client has made up has pushed a put to %d", version)
 		}
 	})

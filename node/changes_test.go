@@ -371,7 +371,7 @@ func TestAFeedOfLargeFilesStaysWithinTheMemoryOfASmallNode(t *testing.T) {
 
 func TestAFeedHidesDeletedKeyspacesAndEndsWithItsGrant(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		c := startFenced(t)
+		c := startGuarded(t)
 		c.putRows(renamed(c.rowsBelow([]byte("_etcd/test/")), "gone")...)
 		c.startArchive()
 		c.deleteRows("_etcd/gone/")

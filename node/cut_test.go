@@ -50,8 +50,8 @@ func (w *alternatingWriter) acknowledged() int {
 
 // twoShardState is the highest version in each shard at one instant, which came after some puts were acknowledged.
 type twoShardState struct {
-	after  int
-	stamps [2]uint64
+	after      int
+	timestamps [2]uint64
 }
 
 // check wants a state to have a prefix of the puts, with all that were acknowledged before it. The writer must have ended.
@@ -59,7 +59,7 @@ func (w *alternatingWriter) check(t *testing.T, s twoShardState) {
 	t.Helper()
 	prefix := 0
 	for n, version := range w.versions {
-		if version > s.stamps[n%2] {
+		if version > s.timestamps[n%2] {
 			continue
 		}
 		if n > prefix {

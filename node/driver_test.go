@@ -572,7 +572,7 @@ func testTheDigestCorrectsTheViewOfTheMetaLeader(t *testing.T) {
 	}
 	c := lead.member().plan
 	held := func() (reported bool) {
-		c.Read(func(v *plan.View) {
+		c.Read(func(v *plan.ClusterView) {
 			p := v.Shard(2).On(other.store())
 			reported = p != nil && p.Reported()
 		})
@@ -582,7 +582,7 @@ func testTheDigestCorrectsTheViewOfTheMetaLeader(t *testing.T) {
 		t.Fatal("s2 is not reported by the other node")
 	}
 	var err error
-	c.Read(func(v *plan.View) {
+	c.Read(func(v *plan.ClusterView) {
 		s := v.Store(other.store())
 		_, err = v.Report(&plan.StoreReport{
 			Store: s.ID, Incarnation: s.Incarnation, Number: s.Number, At: lead.member().clock.Boot(), Removed: []base.ShardID{2},

@@ -96,7 +96,7 @@ func (c *lockCall) result() error {
 	c.t.Helper()
 	select {
 	case <-c.done:
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		c.t.Fatalf("the call with lease %x still waits", c.lease)
 	}
 	return c.err

@@ -39,7 +39,7 @@ func TestALoginWithoutAQuorumIsRetried(t *testing.T) {
 		ports[0] = dialPort(t, ps[0].etcdAddr, nil, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 		began := time.Now()
 		wantRetriedLogin(t, ports[0].tryLogin(testContext(t)), "no leader")
-		if took := time.Since(began); took > patience/2 {
+		if took := time.Since(began); took > waitTimeout/2 {
 			t.Errorf("the error came after %s, close to the caller's deadline", took)
 		}
 		needsLeader := metadata.AppendToOutgoingContext(testContext(t), etcdpb.RequireLeaderKey, etcdpb.RequireLeaderValue)

@@ -44,7 +44,7 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 	for i := range uint64(rows) {
 		if gets = append(gets, op(d, wire.OpGet, i, fmt.Sprint("k", i), "")); i > 0 {
 			c.send(op(d, wire.OpPut, i, fmt.Sprint("k", i), valueOf(i)))
-			c.answers(1)
+			c.responses(1)
 		}
 	}
 	parallel := func() float64 { return testutil.Metric(t, p.n.reg, "shardd_node_parallel_gets_total") }
@@ -52,9 +52,9 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 	read := func(gets []wire.Op) int {
 		before := parallel()
 		c.send(gets...)
-		for i, a := range c.answers(len(gets)) {
-			if i == 0 && a.Code != wire.NotFound || i > 0 && (a.Code != wire.OK || !bytes.Equal(a.Payload, []byte(valueOf(i)))) {
-				t.Fatalf("row %d: %s %.20q", i, a.Code, a.Payload)
+		for i, resp := range c.responses(len(gets)) {
+			if i == 0 && resp.Code != wire.NotFound || i > 0 && (resp.Code != wire.OK || !bytes.Equal(resp.Payload, []byte(valueOf(i)))) {
+				t.Fatalf("row %d: %s %.20q", i, resp.Code, resp.Payload)
 			}
 		}
 		return int(parallel() - before)

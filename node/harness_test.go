@@ -33,8 +33,8 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// patience bounds every wait for a condition; it is never what a passing test waits for.
-const patience = 60 * time.Second
+// waitTimeout bounds every wait for a condition; it is never what a passing test waits for.
+const waitTimeout = 60 * time.Second
 
 // inVirtualTime runs a test in virtual time, in parallel with others. Nodes keep their production timeouts there, and a busy
 // machine causes no election. The test cannot have subtests, but a subtest can call inVirtualTime.
@@ -234,7 +234,7 @@ func splitKeys(shards int) (out [][]byte) {
 }
 
 func testContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }

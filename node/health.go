@@ -150,5 +150,5 @@ func (m *member) weakness() string {
 	if err := m.reachability.Check(); err != nil {
 		return err.Error()
 	}
-	return cmp.Or(m.fitness.Verdict().Resting, m.diskStalls.recent(m.clock.Boot()))
+	return cmp.Or(m.fitness.Verdict().CoolingDown, m.diskStalls.recent(m.clock.Boot()))
 }

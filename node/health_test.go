@@ -442,8 +442,8 @@ func testNodeIDsNeverRepeatAcrossMetaLeaders(t *testing.T) {
 			for i := 0; ctx.Err() == nil; i++ {
 				nonce := fmt.Sprintf("nonce-%d-%d", w, i)
 				// As a node does: ask members in turn until one answers, always with the same nonce.
-				for try := w; ctx.Err() == nil; try++ {
-					resp, err := pb.NewInternalServiceClient(ps[try%2].conn).Join(ctx, &pb.JoinRequest{
+				for attempt := w; ctx.Err() == nil; attempt++ {
+					resp, err := pb.NewInternalServiceClient(ps[attempt%2].conn).Join(ctx, &pb.JoinRequest{
 						Address: fmt.Sprintf("127.0.0.2:%d", 1+w*10000+i), Nonce: []byte(nonce), Versions: ps[0].n.versions.Message(),
 					})
 					if err != nil {
@@ -553,7 +553,7 @@ func testClientsThatDoNotReadMetricsDelayNobody(t *testing.T) {
 }
 
 // This test runs on the real clock, because its subject is the write deadline of a TCP connection.
-func TestAnAnswerThatNobodyReadsEnds(t *testing.T) {
+func TestAResponseThatNobodyReadsEnds(t *testing.T) {
 	ended := make(chan error, 1)
 	server := httptest.NewServer(withTimeout(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		for block := make([]byte, 1<<20); ; {
@@ -654,7 +654,7 @@ func testOnlyNodeShortOfSpaceServesReadsAndDeletes(t *testing.T) {
 	p.Disk().SetFree(1 << 29)
 	p.level(engine.SpaceLow, p)
 	eventually(t, "a write is refused for the reason", func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, patience/100)
+		ctx, cancel := context.WithTimeout(ctx, waitTimeout/100)
 		defer cancel()
 		_, err := p.kv().Put(ctx, &pb.PutRequest{Key: []byte("more"), Value: []byte("v")})
 		if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "512 MiB are free, disk-low is 1024 MiB") {

@@ -74,7 +74,7 @@ func splitKeyspace(t *testing.T, ps []*etcdProc) {
 }
 
 // The links are slow, so that checks overlap with batches across shards.
-func TestACheckFindsNothingWhileAKeyspaceIsWrittenAndSwept(t *testing.T) {
+func TestACheckFindsNothingWhileAKeyspaceIsWrittenAndPurged(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps := startEtcd(t, 2, nil)
 		splitKeyspace(t, ps)

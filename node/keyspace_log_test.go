@@ -296,7 +296,7 @@ func TestK12AReplicaThatLacksIndexedWritesServesNoRead(t *testing.T) {
 	})
 }
 
-func TestK9ASerializableReadUsesNoReplicaThatIsSweptBeyondItsHead(t *testing.T) {
+func TestK9ASerializableReadUsesNoReplicaThatIsPurgedBeyondItsHead(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p, others := sequencerOf(startSplitEtcd(t, 3, nil))
 		leader, reader := others[0], others[1]
@@ -395,7 +395,7 @@ func TestAnArchiveAndAStandbyHaveTheWritesThatAreOnlyInTheLog(t *testing.T) {
 	})
 }
 
-func TestTheSweepMakesRoomOnADiskThatIsTooFullForTheTail(t *testing.T) {
+func TestThePurgeMakesRoomOnADiskThatIsTooFullForTheTail(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps := startSplitEtcd(t, 1, smallDiskLimits)
 		p := ps[0]

@@ -76,7 +76,7 @@ func (p *etcdProc) changeLinks(others []*etcdProc, change func(*memnet.Link)) {
 	}
 }
 
-func TestK4AReadThatTheSweepOvertakesFailsAsCompacted(t *testing.T) {
+func TestK4AReadThatThePurgeOvertakesFailsAsCompacted(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const latency = 100 * time.Millisecond
 		sequencer, others := sequencerOf(startEtcd(t, 3, nil))

@@ -71,7 +71,7 @@ func (m *member) leaderships(span wire.Span) (out []keyspace.Leadership) {
 func (m *member) localReplica(key []byte) *rows.Replica {
 	for _, f := range m.store.Feeds(wire.SpanOf(key)) {
 		if at, err := f.Position(); err == nil {
-			return &rows.Replica{Desc: f.Desc, Stamp: at.Stamp, Read: m.store.Read, Seek: m.store.SeekRows, Scans: m.n.requests.Scans()}
+			return &rows.Replica{Desc: f.Desc, Timestamp: at.Timestamp, Read: m.store.Read, Seek: m.store.SeekRows, Scans: m.n.requests.Scans()}
 		}
 	}
 	return nil

@@ -160,20 +160,20 @@ func TestUnaryTransactions(t *testing.T) {
 
 	run("locks are listed without a quorum", func(c unaryCaller) {
 		step := wire.Sub{Code: wire.OpDelete, Key: base.UserKey([]byte("d"))}
-		part := wire.Part{Patience: time.Hour, Spans: []wire.Span{step.Span()}, Steps: step.Append(nil)}
-		binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now().Add(time.Hour))) // above any seal floor, as after a clock was ahead
+		participant := wire.Participant{RecoveryTimeout: time.Hour, Spans: []wire.Span{step.Span()}, Steps: step.Append(nil)}
+		binary.BigEndian.PutUint64(participant.ID[:], wire.TimestampAt(time.Now().Add(time.Hour))) // above any seal floor, as after a clock was ahead
 		var follower *proc
 		eventually(c.T, "a follower has the lock", func(ctx context.Context) error {
 			for _, follower = range c.ps {
-				if slices.ContainsFunc(follower.n.member.Load().store.Contended(), func(s shard.ShardParts) bool {
-					return !s.Leads && s.Parts.Find(part.ID, 0) != nil
+				if slices.ContainsFunc(follower.n.member.Load().store.Contended(), func(s shard.ShardParticipants) bool {
+					return !s.Leads && s.Participants.Find(participant.ID, 0) != nil
 				}) {
 					return nil
 				}
 			}
-			op := wire.Op{Code: wire.OpPrepare, Flags: wire.FlagNoWait, Key: step.Key, Value: part.Encode()}
-			a, err := c.ps[0].n.member.Load().router.Do(ctx, op)
-			return fmt.Errorf("prepare: %s, %v", a.Code, err)
+			op := wire.Op{Code: wire.OpPrepare, Flags: wire.FlagNoWait, Key: step.Key, Value: participant.Encode()}
+			resp, err := c.ps[0].n.member.Load().router.Do(ctx, op)
+			return fmt.Errorf("prepare: %s, %v", resp.Code, err)
 		})
 		for _, p := range c.ps {
 			if p != follower {

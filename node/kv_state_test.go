@@ -134,7 +134,7 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 				c.Fatalf("the state has the values %s at version %d, want those of %d", got, second.Version, first.Version)
 			}
 		}
-		future := c.begin(&pb.BeginRequest{Version: wire.StampAt(time.Now().Add(time.Hour))})
+		future := c.begin(&pb.BeginRequest{Version: wire.TimestampAt(time.Now().Add(time.Hour))})
 		_, err := c.reader.Get(testContext(c.T), &pb.GetRequest{Key: []byte(stateKeys[0]), Read: &pb.ReadOptions{StateToken: future}})
 		c.wantCode("a version in the future", err, codes.InvalidArgument)
 		_, err = c.reader.Begin(ctx, &pb.BeginRequest{StateToken: second.StateToken, Version: 1})

@@ -240,11 +240,11 @@ func testHTTPServesMetricsAndNamedChecks(t *testing.T) {
 // What gRPC clients take by default, in bytes.
 const defaultReceive = 4 << 20
 
-func TestUnaryAnswersFitADefaultClient(t *testing.T) {
-	inVirtualTime(t, testUnaryAnswersFitADefaultClient)
+func TestUnaryResponsesFitADefaultClient(t *testing.T) {
+	inVirtualTime(t, testUnaryResponsesFitADefaultClient)
 }
 
-func testUnaryAnswersFitADefaultClient(t *testing.T) {
+func testUnaryResponsesFitADefaultClient(t *testing.T) {
 	if testing.Short() {
 		t.Skip("writes and scans 100,000 rows, which is slow under the race detector; not with -short")
 	}
@@ -405,7 +405,7 @@ func testReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
 	elsewhere.Req, elsewhere.Arg = 3, 99
 	c := openOps(t, p, rpc.ClassNode)
 	c.send(ask, other, elsewhere)
-	got := c.answers(3)
+	got := c.responses(3)
 	if got[1].Code != wire.OK || got[1].Arg == 0 {
 		t.Errorf("a node: %v, index %d", got[1].Code, got[1].Arg)
 	}
@@ -414,8 +414,8 @@ func testReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
 	}
 	c = openOps(t, p, rpc.ClassClient)
 	c.send(ask)
-	if a := c.answers(1)[1]; a.Code != wire.Invalid {
-		t.Errorf("a client: %v", a.Code)
+	if resp := c.responses(1)[1]; resp.Code != wire.Invalid {
+		t.Errorf("a client: %v", resp.Code)
 	}
 }
 

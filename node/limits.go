@@ -45,7 +45,7 @@ type memoryLimits struct {
 
 // poolSizes has the size in bytes of each pool of memory for requests and responses. The method pools describes them.
 type poolSizes struct {
-	messages, decoded, decodedOfNodes, answers, pages, watches, snapshotBuffers          int64
+	messages, decoded, decodedOfNodes, responses, pages, watches, snapshotBuffers        int64
 	keyspaceRequests, keyspaceWatches, etcdMessages, etcdBodies, etcdDecoded, etcdUnread int64
 }
 
@@ -72,7 +72,7 @@ func (s *poolSizes) pools() []pool {
 		{&s.messages, 16, 16, 1024, "gRPC and HTTP requests over 256 KiB"},
 		{&s.decoded, 4, 4, 512, "Decoded requests of clients over 128 KiB"},
 		{&s.decodedOfNodes, 2, 2, 512, "Decoded requests of nodes over 128 KiB"},
-		{&s.answers, 24, 24, 1024, "Responses to unary and HTTP reads"},
+		{&s.responses, 24, 24, 1024, "Responses to unary and HTTP reads"},
 		{&s.pages, 16, 8, 4096, "Scan pages of batched streams"},
 		{&s.watches, 10, 10, 320, "Watch responses over 4 KiB"},
 		{&s.snapshotBuffers, 16, 16, 128, "Buffers of Raft snapshots"},
@@ -219,8 +219,8 @@ func (n *Node) newRequests() {
 			return &m.served, nil
 		},
 		Clock: n.cfg.Clock, Drain: n.drain, Halt: n.halt, Gone: n.intake.Gone, StreamOps: s.StreamOps, StreamBytes: s.StreamBytes,
-		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages / base.MaxValueSize, AnswerBytes: n.memory.answers,
-		FirstKeys: n.memory.firstKeys, Registerer: n.reg, Guard: n.auth.StreamGuard, Fence: n.auth.StreamFence,
+		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages / base.MaxValueSize, ResponseBytes: n.memory.responses,
+		FirstKeys: n.memory.firstKeys, Registerer: n.reg, Authorizer: n.auth.StreamAuthorizer, RowGuard: n.auth.StreamRowGuard,
 		Account: n.auth.StreamAccount, Tracer: n.tracers.requests, Traffic: n.traffic, Governor: n.governor,
 	})
 }

@@ -56,7 +56,7 @@ func TestThePageOnMemoryListsThePools(t *testing.T) {
 func TestLimitsFollowTheMemory(t *testing.T) {
 	for _, total := range []int64{64 * mib, 256 * mib, 512 * mib, 2048 * mib} {
 		u := divideMemory(total, total/32)
-		sum := u.messages + u.answers + 2*u.snapshots + 2*int64(u.peer) + u.store.StoreInbox + u.store.StoreQueue +
+		sum := u.messages + u.responses + 2*u.snapshots + 2*int64(u.peer) + u.store.StoreInbox + u.store.StoreQueue +
 			u.store.StoreUncommitted + u.store.StoreApply
 		if total >= 256*mib && sum > total*3/4 || int64(u.pass) > max(total/64, mib) {
 			t.Errorf("%d MiB: up to %d MiB in flight, %+v", total/mib, sum/mib, u)

@@ -103,7 +103,7 @@ type member struct {
 	index      *control.IndexWriter
 	upgrader   *membership.Upgrader
 	rules      *control.PolicyCache
-	plan       *control.View
+	plan       *control.DriverView
 	jobCluster *control.JobCluster
 	jobs       *jobs.Runner
 	driver     *control.Driver
@@ -267,7 +267,7 @@ func (m *member) flawsOf(id base.StoreID) leadrank.Flaws {
 		return m.reporter.Flaws(id) | leadrank.Node{Slow: !m.fitness.MayLead(id)}.Flaws()
 	}
 	return leadrank.Node{
-		Slow: m.fitness.Verdict().Resting != "", Drained: m.drained.Load(), FailsCheck: m.n.leaving.Load() || m.reachability.CutOff(),
+		Slow: m.fitness.Verdict().CoolingDown != "", Drained: m.drained.Load(), FailsCheck: m.n.leaving.Load() || m.reachability.CutOff(),
 	}.Flaws()
 }
 

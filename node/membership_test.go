@@ -448,7 +448,7 @@ func testADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
 	})
 	select {
 	case <-victim.Done():
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("it goes on")
 	}
 	if victim.Wait() == nil || !strings.Contains(victim.Wait().Error(), "removed from the cluster") {

@@ -164,7 +164,7 @@ func testTheIndexHasAMergeAtOnce(t *testing.T) {
 }
 
 // freezeFirst freezes the second user shard for a merge into the first and leaves it so, as a driver does that dies.
-func freezeFirst(t *testing.T, p *proc) (q shard.MergeQuestion) {
+func freezeFirst(t *testing.T, p *proc) (q shard.MergeOutcomeRequest) {
 	t.Helper()
 	eventually(t, "freeze", func(ctx context.Context) error {
 		shards, err := userShards(ctx, p)
@@ -190,7 +190,7 @@ func freezeFirst(t *testing.T, p *proc) (q shard.MergeQuestion) {
 		if err := apply.Mergeable(l, r); err != nil {
 			return err
 		}
-		q = shard.MergeQuestion{ID: q.ID + 1, Left: l.Shard, Epoch: l.Epoch, Right: r.Shard}
+		q = shard.MergeOutcomeRequest{ID: q.ID + 1, Left: l.Shard, Epoch: l.Epoch, Right: r.Shard}
 		req := &pb.FreezeShardRequest{
 			ClusterId: m.cluster[:], ShardId: uint64(r.Shard), MergeId: q.ID, ConfVer: r.Epoch.ConfVer, Version: r.Epoch.Version,
 			IntoShardId: uint64(l.Shard), IntoConfVer: l.Epoch.ConfVer, IntoVersion: l.Epoch.Version,
@@ -348,7 +348,7 @@ func testAMergeWithoutARecordIsResolvedByTheReplicasLeft(t *testing.T) {
 	m := ps[0].n.member.Load()
 	r, _ := m.store.Descriptor(101)
 	// The left shard is gone, and what ends at m now has done so only since a later version.
-	q := shard.MergeQuestion{ID: 77, Left: 999, Right: 101, Start: string(r.Start)}
+	q := shard.MergeOutcomeRequest{ID: 77, Left: 999, Right: 101, Start: string(r.Start)}
 	ctx := testContext(t)
 	if out, err := m.merges.Resolve(ctx, q, true); out != apply.MergeAborted || err != nil {
 		t.Fatal(out, err)

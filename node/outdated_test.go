@@ -59,7 +59,7 @@ func TestTheLastReportOfALostNodeStopsCounting(t *testing.T) {
 		victim.halt()
 		stopped := time.Now()
 		eventually(t, "the planner knows that the node is down, although nobody asks for a status", func(context.Context) (err error) {
-			lead.member().plan.Read(func(v *plan.View) {
+			lead.member().plan.Read(func(v *plan.ClusterView) {
 				if !v.Store(lost).Silent() {
 					err = errPending
 				}

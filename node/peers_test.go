@@ -324,7 +324,7 @@ func testANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
 	asker, back := newProc(t, "asker"), newProc(t, "back")
 	asker.made = func(n *Node) { // by itself gRPC does not dial again within the test
 		never := grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff: backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}, MinConnectTimeout: patience,
+			Backoff: backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}, MinConnectTimeout: waitTimeout,
 		})
 		n.conns.Options, n.bulk.Options = append(n.conns.Options, never), append(n.bulk.Options, never)
 	}

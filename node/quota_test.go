@@ -117,7 +117,7 @@ func testAPrincipalMayMakeSoManyRequestsASecond(t *testing.T) {
 	ctx, shop, web := testContext(t), l.dialAs(l.shop), l.dialAs(l.web)
 	done := 0
 	var err error
-	for began := time.Now(); err == nil && time.Since(began) < patience; done++ {
+	for began := time.Now(); err == nil && time.Since(began) < waitTimeout; done++ {
 		err = get(ctx, shop)
 	}
 	l.wantRefused(err, "40 requests a second")
@@ -233,11 +233,11 @@ func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 	}
 	c.send(ops...) // one frame: none is answered before all are taken in
 	refused := 0
-	for _, a := range c.answers(10) {
-		if a.Code == wire.Busy && strings.Contains(string(a.Payload), "shop is at the limit of 8MiB of requests in flight") {
+	for _, resp := range c.responses(10) {
+		if resp.Code == wire.Busy && strings.Contains(string(resp.Payload), "shop is at the limit of 8MiB of requests in flight") {
 			refused++
-		} else if a.Code != wire.OK {
-			t.Errorf("%v %s", a.Code, a.Payload)
+		} else if resp.Code != wire.OK {
+			t.Errorf("%v %s", resp.Code, resp.Payload)
 		}
 	}
 	if refused != 2 {
@@ -250,9 +250,9 @@ func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 			c = openOps(t, l.proc, rpc.ClassClient)
 			continue
 		}
-		for _, a := range c.answers(8) {
-			if a.Code != wire.OK {
-				t.Errorf("round %d: %v %s", i, a.Code, a.Payload)
+		for _, resp := range c.responses(8) {
+			if resp.Code != wire.OK {
+				t.Errorf("round %d: %v %s", i, resp.Code, resp.Payload)
 			}
 		}
 	}

@@ -51,8 +51,8 @@ func surveyAt(ctx context.Context, p *proc) *verdict.Survey {
 	defer cancel()
 	self, _ := a.NodeStatus(ctx) // a failure shows in the checks
 	return verdict.Asker{
-		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return a.At(n.Address), nil },
-		NoAnswer: func(_ string, err error) string { return err.Error() },
+		At:         func(n *pb.NodeInfo) (verdict.Node, error) { return a.At(n.Address), nil },
+		NoResponse: func(_ string, err error) string { return err.Error() },
 	}.Survey(ctx, a, self, 5*time.Second)
 }
 

@@ -112,7 +112,7 @@ func (c *rebuildTest) wantCursorLost(cursor *client.Cursor) {
 	c.want("reset svc/, mark", c.keys, client.FromCursor(cursor), client.ResetIfLost())
 }
 
-func TestWatchersOfARebuiltClusterBeginAnew(t *testing.T) {
+func TestWatchersOfARebuiltClusterBeginAgain(t *testing.T) {
 	runInVirtualTime(t, "from a cursor or a version", func(t *testing.T) {
 		c := newRebuildTest(t, 1)
 		c.seeLostRow()
@@ -185,7 +185,7 @@ func TestAClientOutlivesARebuildWithTheSameEpochsAndOtherBounds(t *testing.T) {
 	})
 }
 
-func TestWatchersOfAClusterThatStartsFromOldCopiesBeginAnew(t *testing.T) {
+func TestWatchersOfAClusterThatStartsFromOldCopiesBeginAgain(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newRebuildTest(t, 1)
 		p := c.ps[0]

@@ -128,9 +128,9 @@ func testOneNodeOfThreeGoesOnAlone(t *testing.T) {
 		t.Errorf("recovered %v", done)
 	}
 	for _, s := range plan.Shards {
-		life, err := p.admin().ShardLog(testContext(t), &pb.ShardLogRequest{ShardId: s.ShardId})
-		if err != nil || !slices.ContainsFunc(life.Events, func(e *pb.ShardEvent) bool { return e.Kind == "recovered" }) {
-			t.Errorf("the life of s%d does not tell: %v %v", s.ShardId, life, err)
+		history, err := p.admin().ShardLog(testContext(t), &pb.ShardLogRequest{ShardId: s.ShardId})
+		if err != nil || !slices.ContainsFunc(history.Events, func(e *pb.ShardEvent) bool { return e.Kind == "recovered" }) {
+			t.Errorf("the life of s%d does not tell: %v %v", s.ShardId, history, err)
 		}
 	}
 	p.awaitEvent(fmt.Sprintf("Recovered from the loss of n%d, n%d", failed[0], failed[1]))
@@ -215,15 +215,15 @@ func testLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 	}
 	p, other := ps[3], ps[4]
 	plan := planned(t, p, failed)
-	anew, kept := 0, 0
+	again, kept := 0, 0
 	for _, s := range plan.Shards {
 		switch {
 		case s.Survivor != 0:
 			kept++
 		case s.ShardId == uint64(base.MetaShard):
-			anew++
+			again++
 		default:
-			anew++
+			again++
 			for key := range l.rows { // it is lost, and the plan says so
 				if routing := base.UserKey([]byte(key)); string(routing) >= string(s.Start) && string(routing) < string(s.End) {
 					delete(l.rows, key)
@@ -231,8 +231,8 @@ func testLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 			}
 		}
 	}
-	if anew != 2 || kept < 2 {
-		t.Fatalf("%d anew, %d kept: %v", anew, kept, plan.Shards)
+	if again != 2 || kept < 2 {
+		t.Fatalf("%d anew, %d kept: %v", again, kept, plan.Shards)
 	}
 	begin(t, other, failed, planned(t, other, failed)) // any node can be asked
 	recovered(t, p)
@@ -240,15 +240,15 @@ func testLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 		l.check(t, q)
 		l.put(t, q, 20, 5) // the whole key space takes writes
 	}
-	st := settledAnew(t, p, 5)
+	st := settledAgain(t, p, 5)
 	if len(st.Nodes) != 5 {
 		t.Errorf("nodes %v", st.Nodes)
 	}
 	refusedForGood(t, ps[1])
 }
 
-// settledAnew waits until every shard has a leader, with however few replicas.
-func settledAnew(t *testing.T, p *proc, shards int) *pb.ClusterStatusResponse {
+// settledAgain waits until every shard has a leader, with however few replicas.
+func settledAgain(t *testing.T, p *proc, shards int) *pb.ClusterStatusResponse {
 	t.Helper()
 	var out *pb.ClusterStatusResponse
 	eventually(t, "cluster settles", func(ctx context.Context) (err error) {

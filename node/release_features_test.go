@@ -121,7 +121,7 @@ func (f *featureFixture) want() []fixtureRow {
 }
 
 // resend sends a request of the fixture again, as a client does that has missed the response.
-func (f *featureFixture) resend(w fixtureWrite) wire.Answer {
+func (f *featureFixture) resend(w fixtureWrite) wire.Response {
 	f.t.Helper()
 	var op wire.Op
 	if _, _, err := wire.DecodeOp(w.Op, &op); err != nil {
@@ -272,7 +272,7 @@ func (f *featureFixture) checkRepeatedBatches(t *testing.T) {
 	compareRows(t, "after the batches were repeated", scanFixture(t, p), want)
 	eventually(t, "the records of the batches are gone", func(context.Context) error {
 		for _, p := range f.ps {
-			if left := p.member().store.Parts(); len(left) > 0 {
+			if left := p.member().store.Participants(); len(left) > 0 {
 				return fmt.Errorf("%s has records in %s", p.name, left[0].Shard)
 			}
 		}

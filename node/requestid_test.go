@@ -200,7 +200,7 @@ func TestARequestIDLastsTenMinutesWhateverTheClockSaysAndThenGoesAway(t *testing
 		initAll(t, p, []*proc{p}, 1)
 		settled(t, p, 1)
 		rotations := func() (n uint32, hasRecords bool) {
-			view, err := p.n.eng.OpenView(2)
+			view, err := p.n.eng.OpenShardView(2)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -260,16 +260,16 @@ func TestARequestIDNamesOneRequestOfOnePrincipal(t *testing.T) {
 			Code: wire.OpPut, Flags: wire.FlagSession, Session: wire.RequestID{1}.Session(),
 			Shard: l.d.Shard, Version: l.d.Epoch.Version, Key: base.UserKey([]byte("n")),
 		}
-		var a wire.Answer
+		var resp wire.Response
 		var frame []byte
 		if err = stream.Send(put.Append(nil)); err == nil {
 			frame, err = stream.Recv()
 		}
 		if err == nil {
-			_, err = wire.DecodeAnswer(frame, &a)
+			_, err = wire.DecodeResponse(frame, &resp)
 		}
-		if err != nil || a.Code != wire.Invalid || !strings.Contains(string(a.Payload), "only nodes") {
-			t.Errorf("a client that chose the hash of a request itself got %s %q, %v", a.Code, a.Payload, err)
+		if err != nil || resp.Code != wire.Invalid || !strings.Contains(string(resp.Payload), "only nodes") {
+			t.Errorf("a client that chose the hash of a request itself got %s %q, %v", resp.Code, resp.Payload, err)
 		}
 	})
 }

@@ -51,8 +51,8 @@ func methodsOpenTo(ctx context.Context, v *visitor) (open []string) {
 		if rpcpolicy.Of(method).Allow == rpcpolicy.Anybody {
 			continue
 		}
-		answer := untilTold(ctx, func() string { return v.call(ctx, method, stream) })
-		if answer != denied && !strings.Contains(answer, "is retired") {
+		response := untilTold(ctx, func() string { return v.call(ctx, method, stream) })
+		if response != denied && !strings.Contains(response, "is retired") {
 			open = append(open, path.Base(method))
 		}
 	}

@@ -19,7 +19,7 @@ import (
 func alertedNeeds(ps []*proc) (shards int) {
 	for _, p := range ps {
 		if m := p.n.member.Load(); m.leadsMeta() {
-			m.plan.Read(func(v *plan.View) { shards += v.Needs()["without quorum"] + v.Needs()["short of voters"] })
+			m.plan.Read(func(v *plan.ClusterView) { shards += v.Needs()["without quorum"] + v.Needs()["short of voters"] })
 		}
 	}
 	return shards

@@ -51,11 +51,11 @@ func TestAScanThatHasWaitedForALockDoesNotYieldAgain(t *testing.T) {
 		holdScans(t, p)
 		ctx := testContext(t)
 		step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("k"))}
-		part := wire.Part{Patience: 1200 * time.Millisecond, Spans: []wire.Span{step.Span()}, Steps: step.Append(nil)}
-		binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now()))
-		prepare := wire.Op{Code: wire.OpPrepare, Flags: wire.FlagNoWait, Key: step.Key, Value: part.Encode()}
-		if a, err := p.member().router.Do(ctx, prepare); err != nil || a.Code != wire.OK {
-			t.Fatalf("prepare: %s, %v", a.Code, err)
+		participant := wire.Participant{RecoveryTimeout: 1200 * time.Millisecond, Spans: []wire.Span{step.Span()}, Steps: step.Append(nil)}
+		binary.BigEndian.PutUint64(participant.ID[:], wire.TimestampAt(time.Now()))
+		prepare := wire.Op{Code: wire.OpPrepare, Flags: wire.FlagNoWait, Key: step.Key, Value: participant.Encode()}
+		if resp, err := p.member().router.Do(ctx, prepare); err != nil || resp.Code != wire.OK {
+			t.Fatalf("prepare: %s, %v", resp.Code, err)
 		}
 
 		stream, scan := openOps(t, p, rpc.ClassClient), op(d, wire.OpScan, 1, "", "")
@@ -68,8 +68,8 @@ func TestAScanThatHasWaitedForALockDoesNotYieldAgain(t *testing.T) {
 			func() error { _, err := p.kv().Get(ctx, &pb.GetRequest{Key: []byte("k")}); return err },
 			func() error { _, err := p.kv().Scan(ctx, &pb.ScanRequest{}); return err },
 			func() error {
-				if a, err := stream.next(); err != nil || a.Code != wire.OK {
-					return fmt.Errorf("the scan on a stream: %s, %v", a.Code, err)
+				if resp, err := stream.next(); err != nil || resp.Code != wire.OK {
+					return fmt.Errorf("the scan on a stream: %s, %v", resp.Code, err)
 				}
 				return nil
 			},

@@ -78,7 +78,7 @@ func (l lowPriorityHTTP) RoundTrip(r *http.Request) (*http.Response, error) {
 
 func TestEveryWayToReadARangePassesTheScanQueueWithItsPriority(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		c := startFenced(t)
+		c := startGuarded(t)
 		putScannedRows(c.proc)
 		for _, low := range []bool{false, true} {
 			if low {
@@ -229,8 +229,8 @@ func TestPrincipalsGetEqualSharesForTheirScans(t *testing.T) {
 		settled(t, p, 1)
 		applyRights(t, p, "  - {name: user, grants: [{on: all, may: [read]}]}\n")
 		putScannedRows(p)
-		ops, user := newFenceClient(t, p, ca, "ops"), newFenceClient(t, p, ca, "user")
-		scan := func(c *fenceClient) func(context.Context) error {
+		ops, user := newGuardedClient(t, p, ca, "ops"), newGuardedClient(t, p, ca, "user")
+		scan := func(c *guardedClient) func(context.Context) error {
 			return func(ctx context.Context) error { _, err := keysIn(c.db.All().Scan(ctx)); return err }
 		}
 		get := func(ctx context.Context) error { _, err := ops.db.All().Get(ctx, []byte("row/00")); return err }

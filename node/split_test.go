@@ -232,9 +232,9 @@ func testASplitThatCannotBeSaysWhy(t *testing.T) {
 	initAll(t, p, []*proc{p}, 1)
 	settled(t, p, 1)
 	ctx := testContext(t)
-	ask := func(mend func(*pb.SplitShardRequest)) error {
+	ask := func(repair func(*pb.SplitShardRequest)) error {
 		req := p.splitRequest(2)
-		mend(req)
+		repair(req)
 		_, err := p.internal().SplitShard(ctx, req)
 		return err
 	}
@@ -327,7 +327,7 @@ func testClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
 			Code: wire.OpPut, Shard: 2, Version: d.Epoch.Version, Key: fmt.Appendf(base.UserStart(), "k%04d", i),
 			Value: make([]byte, 1000),
 		}
-		w := make(oneAnswer, 1)
+		w := make(oneResponse, 1)
 		m.store.Write([]shard.WriteRequest{{Shard: 2, Version: op.Version, Raw: op.Append(nil), Waiter: w}})
 		return (<-w).Code
 	}
@@ -354,6 +354,6 @@ func testClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
 	}
 }
 
-type oneAnswer chan wire.Answer
+type oneResponse chan wire.Response
 
-func (o oneAnswer) Complete(_ uint64, a wire.Answer) { o <- a }
+func (o oneResponse) Complete(_ uint64, resp wire.Response) { o <- resp }

@@ -35,7 +35,7 @@ func TestAStampedPutNeedsOnlyTheRightToWriteItsPrefix(t *testing.T) {
 		settled(t, p, 2)
 		applyRights(t, p, "  - name: shop\n    grants: [{on: {prefix: a/}, may: [write]}, {on: {prefix: log/}, may: [write]}, "+
 			"{on: {prefix: part/009}, may: [write]}, {on: {prefix: read/}, may: [read]}]\n")
-		shop := newFenceClient(t, p, ca, "shop")
+		shop := newGuardedClient(t, p, ca, "shop")
 		for prefix, allowed := range map[string]bool{"log/": true, "log/1/": true, "log": false, "part/": false, "read/": false} {
 			_, err := shop.db.All().Batch(ctx, client.NewBatch().Put([]byte("a/1"), nil).PutStamped([]byte(prefix), nil))
 			_, unary := shop.kv().Batch(ctx, stampedBatch(prefix))
@@ -51,7 +51,7 @@ func TestStampedKeysFollowThoseOfARestore(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		storage, ctx := newArchiveStorage(t), testContext(t)
 		source := storage.startCluster(t, "p", 1, 2, nil)
-		raise := wire.Op{Code: wire.OpResolve, Key: base.UserKey([]byte("log/")), Arg: wire.StampAt(time.Now().Add(time.Hour)), Value: make([]byte, 16)}
+		raise := wire.Op{Code: wire.OpResolve, Key: base.UserKey([]byte("log/")), Arg: wire.TimestampAt(time.Now().Add(time.Hour)), Value: make([]byte, 16)}
 		testutil.Result(source.procs[0].n.member.Load().router.Do(ctx, raise))(t)
 		last := testutil.Result(source.db.All().PutStamped(ctx, []byte("log/"), nil))(t)
 		job := testutil.Result(source.admin.CreateBackup(ctx, &pb.BackupSpec{Url: s3URL}))(t)
@@ -77,7 +77,7 @@ func stallStampedBatch(t *testing.T, ahead string, sent int) (_ *proc, _ *client
 	settled(t, p, 3)
 	m, db := p.member(), testutil.Result(openDB(ctx, t, addrs([]*proc{p})))(t)
 	t.Cleanup(func() { db.Close() })
-	raise := wire.Op{Code: wire.OpResolve, Key: base.UserKey([]byte(ahead)), Arg: wire.StampAt(time.Now().Add(time.Hour)), Value: make([]byte, 16)}
+	raise := wire.Op{Code: wire.OpResolve, Key: base.UserKey([]byte(ahead)), Arg: wire.TimestampAt(time.Now().Add(time.Hour)), Value: make([]byte, 16)}
 	testutil.Result(m.router.Do(ctx, raise))(t)
 
 	op, suffixes := createAll(1, "k000/a", "k001/a"), wire.NewSuffixes(0)
@@ -87,7 +87,7 @@ func stallStampedBatch(t *testing.T, ahead string, sent int) (_ *proc, _ *client
 	rt := testutil.Result(r.Locate(ctx, op.Key))(t)
 	op.Code, op.Shard, op.Version = wire.OpTransact, rt.Desc.Shard, rt.Desc.Epoch.Version
 	c := txn.New(txn.Config{Node: 9, Store: m.store, Router: r, Clock: m.clock, Logger: slog.New(slog.DiscardHandler)})
-	c.Coordinate(op, "", func(wire.Answer) {})
+	c.Coordinate(op, "", func(wire.Response) {})
 	<-sender.dead
 	time.Sleep(10 * time.Millisecond) // the Prepares are applied, and recovery is far off
 	c.Drain(0)

@@ -102,9 +102,9 @@ func (s archivedStandby) beginStep(n int) {
 	})
 	put := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("kf001-x")), Value: []byte(strconv.Itoa(n))}
 	replay := wire.Replay{}
-	a, err := routes.Do(testContext(s.t), wire.Op{Code: wire.OpReplay, Key: put.Key, Value: put.Append(replay.Append(nil)), Arg: state.Epoch})
-	if err != nil || a.Code != wire.OK {
-		s.t.Fatalf("the first write of the step has ended with %v, %v", a.Code, err)
+	resp, err := routes.Do(testContext(s.t), wire.Op{Code: wire.OpReplay, Key: put.Key, Value: put.Append(replay.Append(nil)), Arg: state.Epoch})
+	if err != nil || resp.Code != wire.OK {
+		s.t.Fatalf("the first write of the step has ended with %v, %v", resp.Code, err)
 	}
 }
 

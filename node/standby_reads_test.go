@@ -192,7 +192,7 @@ func TestEveryReadOnAStandbyReturnsAStateOfItsSource(t *testing.T) {
 			func() {},
 			func() { splitAt(t, standby.procs, []uint64{100}, "k001-y") },
 			func() { // the replay loses its coordinator within a step
-				testutil.Poll{Limit: patience, Every: 5 * time.Millisecond}.Until(t, "a step", func() bool {
+				testutil.Poll{Limit: waitTimeout, Every: 5 * time.Millisecond}.Until(t, "a step", func() bool {
 					_, value, _, _ := victim.n.eng.Get(placement.StandbyKey(), nil)
 					var state pb.ReplayState
 					return proto.Unmarshal(value, &state) == nil && state.Cut != state.Goal

@@ -54,33 +54,33 @@ func (c *opClient) send(ops ...wire.Op) {
 	}
 }
 
-func (c *opClient) next() (wire.Answer, error) {
+func (c *opClient) next() (wire.Response, error) {
 	for len(c.rest) == 0 {
 		b, err := c.s.Recv()
 		if err != nil {
-			return wire.Answer{}, err
+			return wire.Response{}, err
 		}
 		c.rest = b
 	}
-	var a wire.Answer
-	rest, err := wire.DecodeAnswer(c.rest, &a)
+	var resp wire.Response
+	rest, err := wire.DecodeResponse(c.rest, &resp)
 	c.rest = rest
-	return a, err
+	return resp, err
 }
 
-// answers collects n answers by request id; an id that is answered twice fails the test.
-func (c *opClient) answers(n int) map[uint64]wire.Answer {
+// responses collects n answers by request id; an id that is answered twice fails the test.
+func (c *opClient) responses(n int) map[uint64]wire.Response {
 	c.t.Helper()
-	out := map[uint64]wire.Answer{}
+	out := map[uint64]wire.Response{}
 	for range n {
-		a, err := c.next()
+		resp, err := c.next()
 		if err != nil {
 			c.t.Fatal(err)
 		}
-		if old, dup := out[a.Req]; dup {
-			c.t.Fatalf("request %d answered twice: %v, %v", a.Req, old.Code, a.Code)
+		if old, dup := out[resp.Req]; dup {
+			c.t.Fatalf("request %d answered twice: %v, %v", resp.Req, old.Code, resp.Code)
 		}
-		out[a.Req] = a
+		out[resp.Req] = resp
 	}
 	return out
 }
@@ -127,9 +127,9 @@ func testFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
 		ops = append(ops, op(d, wire.OpPut, uint64(i), fmt.Sprintf("key-%03d", i), strings.Repeat("v", i*20)))
 	}
 	c.send(ops...)
-	for req, a := range c.answers(200) {
-		if a.Code != wire.OK || a.Arg == 0 {
-			t.Fatalf("put %d: %v %s", req, a.Code, a.Payload)
+	for req, resp := range c.responses(200) {
+		if resp.Code != wire.OK || resp.Arg == 0 {
+			t.Fatalf("put %d: %v %s", req, resp.Code, resp.Payload)
 		}
 	}
 	ops = ops[:0]
@@ -139,15 +139,15 @@ func testFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
 	}
 	ops = append(ops, op(d, wire.OpGet, 5000, "absent", ""))
 	c.send(ops...)
-	got := c.answers(401)
+	got := c.responses(401)
 	for i := range 200 {
-		if a := got[uint64(i)]; a.Code != wire.OK || len(a.Payload) != i*20 {
-			t.Errorf("get %d: %v, %d bytes", i, a.Code, len(a.Payload))
+		if resp := got[uint64(i)]; resp.Code != wire.OK || len(resp.Payload) != i*20 {
+			t.Errorf("get %d: %v, %d bytes", i, resp.Code, len(resp.Payload))
 		}
-		a := got[uint64(1000+i)]
+		resp := got[uint64(1000+i)]
 		var row wire.Row
-		if _, err := wire.DecodeRow(a.Payload, &row); a.Code != wire.OK || err != nil {
-			t.Fatalf("scan %d: %v %v", i, a.Code, err)
+		if _, err := wire.DecodeRow(resp.Payload, &row); resp.Code != wire.OK || err != nil {
+			t.Fatalf("scan %d: %v %v", i, resp.Code, err)
 		}
 		if want := fmt.Sprintf("\x02key-%03d", i); string(row.Key) != want {
 			t.Errorf("scan %d starts at %q, want %q", i, row.Key, want)
@@ -191,15 +191,15 @@ func testClientStreamMayNotTouchTheSystemSpace(t *testing.T) {
 	}
 	c := openOps(t, p, rpc.ClassClient)
 	c.send(ops...)
-	for req, a := range c.answers(len(ops)) {
-		if a.Code != wire.Invalid || len(a.Payload) == 0 {
-			t.Errorf("operation %d: %v %s", req, a.Code, a.Payload)
+	for req, resp := range c.responses(len(ops)) {
+		if resp.Code != wire.Invalid || len(resp.Payload) == 0 {
+			t.Errorf("operation %d: %v %s", req, resp.Code, resp.Payload)
 		}
 	}
 	c = openOps(t, p, rpc.ClassNode)
 	c.send(ops[0])
-	if a := c.answers(1)[1]; a.Code != wire.OK {
-		t.Errorf("node stream: %v %s", a.Code, a.Payload)
+	if resp := c.responses(1)[1]; resp.Code != wire.OK {
+		t.Errorf("node stream: %v %s", resp.Code, resp.Payload)
 	}
 }
 
@@ -221,10 +221,10 @@ func testAnOperationOverALimitIsRefusedAndTheNextServed(t *testing.T) {
 		op(d, wire.OpScan, 6, "b", "a"),
 		op(d, wire.OpPut, 7, "a", "v"),
 	)
-	got := c.answers(7)
+	got := c.responses(7)
 	for req := uint64(1); req <= 6; req++ {
-		if a := got[req]; a.Code != wire.Invalid || len(a.Payload) == 0 {
-			t.Errorf("operation %d: %v %s", req, a.Code, a.Payload)
+		if resp := got[req]; resp.Code != wire.Invalid || len(resp.Payload) == 0 {
+			t.Errorf("operation %d: %v %s", req, resp.Code, resp.Payload)
 		}
 	}
 	if got[7].Code != wire.OK {
@@ -249,7 +249,7 @@ func testAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
 	} {
 		c := openOps(t, p, rpc.ClassClient)
 		c.send(good)
-		c.answers(1)
+		c.responses(1)
 		if err := c.s.Send(append(rpc.GetBuffer(len(frame)), frame...)); err != nil {
 			t.Fatal(err)
 		}
@@ -263,7 +263,7 @@ func testAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
 	}
 	c := openOps(t, p, rpc.ClassClient)
 	c.send(good)
-	c.answers(1)
+	c.responses(1)
 }
 
 func TestStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
@@ -279,21 +279,21 @@ func testStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
 	}
 	c.send(ops...) // one frame: none is answered before all are taken in
 	busy := 0
-	for _, a := range c.answers(64) {
-		switch a.Code {
+	for _, resp := range c.responses(64) {
+		switch resp.Code {
 		case wire.Busy:
 			busy++
 		case wire.OK:
 		default:
-			t.Errorf("%v %s", a.Code, a.Payload)
+			t.Errorf("%v %s", resp.Code, resp.Payload)
 		}
 	}
 	if busy != 60 {
 		t.Errorf("%d refused, want 60", busy)
 	}
 	c.send(ops[0])
-	if a := c.answers(1)[0]; a.Code != wire.OK {
-		t.Errorf("after the answers: %v", a.Code)
+	if resp := c.responses(1)[0]; resp.Code != wire.OK {
+		t.Errorf("after the answers: %v", resp.Code)
 	}
 }
 
@@ -338,7 +338,7 @@ func testDrainAnswersWhatIsOpen(t *testing.T) {
 	p, d := oneNode(t)
 	c := openOps(t, p, rpc.ClassClient)
 	c.send(op(d, wire.OpPut, 1, "k", "v"))
-	c.answers(1)
+	c.responses(1)
 	stopped := make(chan error, 1)
 	go func() { stopped <- p.Stop() }()
 	if _, err := c.next(); status.Code(err) != codes.Unavailable {
@@ -378,12 +378,12 @@ func testUnreadRefusalsStopTheReader(t *testing.T) {
 		sent <- nil
 	}()
 	for req := range uint64(frames * perFrame) {
-		a, err := c.next()
+		resp, err := c.next()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if a.Code != wire.Invalid || a.Req != req {
-			t.Fatalf("request %d: %v of %d", req, a.Code, a.Req)
+		if resp.Code != wire.Invalid || resp.Req != req {
+			t.Fatalf("request %d: %v of %d", req, resp.Code, resp.Req)
 		}
 	}
 	if err := <-sent; err != nil {
@@ -401,8 +401,8 @@ func testStagesOfTracedRequestsAddUp(t *testing.T) {
 	for i := range uint64(20) {
 		c.send(op(d, wire.OpPut, 2*i, "k", fmt.Sprint(i)), op(d, wire.OpGet, 2*i+1, "k", ""))
 		for range 2 {
-			if a, err := c.next(); err != nil || a.Code != wire.OK && a.Code != wire.NotFound {
-				t.Fatalf("%s %s, %v", a.Code, a.Payload, err)
+			if resp, err := c.next(); err != nil || resp.Code != wire.OK && resp.Code != wire.NotFound {
+				t.Fatalf("%s %s, %v", resp.Code, resp.Payload, err)
 			}
 		}
 	}

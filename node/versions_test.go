@@ -135,11 +135,11 @@ func testANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 	}
 }
 
-func TestTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
-	inVirtualTime(t, testTheVersionRisesOnceAllNodesSpeakIt)
+func TestTheVersionRisesOnceAllNodesSupportIt(t *testing.T) {
+	inVirtualTime(t, testTheVersionRisesOnceAllNodesSupportIt)
 }
 
-func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
+func testTheVersionRisesOnceAllNodesSupportIt(t *testing.T) {
 	ps := olderProcs(t, 3, 0)
 	finalize := func(p *proc) (*pb.ClusterVersionResponse, error) {
 		resp, err := p.admin().SetClusterVersion(testContext(t), &pb.SetClusterVersionRequest{Finalize: true})

@@ -117,7 +117,7 @@ func (m *member) wireStore() (err error) {
 		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
 		Fenced: m.peers.Rejected, Misplaced: m.peers.Misplaced, HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer,
 		IdleTimeout: cluster.IdleTimeout,
-		Gate:        n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reportNow.Poke() },
+		Gate:        n.gate, Supported: n.versions.Supported, Heard: func(clusterversion.Version) { m.reportNow.Poke() },
 		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial), Received: n.intake.Received, Logger: log, Registerer: n.reg,
 	})
 	m.liveness.Attach(m.store, m.transport)
@@ -145,7 +145,7 @@ func (m *member) wireRouting() {
 	metaKV := &cluster.MetaKV{}
 	m.dir = placement.NewDirectory(metaKV)
 	m.reports = control.NewReports(m.dir, m.clock)
-	m.plan = &control.View{Latest: m.reports.Latest}
+	m.plan = &control.DriverView{Latest: m.reports.Latest}
 	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.EnterTerm})
 	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
 		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.plan, Labels: n.cfg.Labels,
@@ -323,7 +323,7 @@ type storeCalls struct{ m *member }
 func (c storeCalls) Send(to base.StoreID, msgs []raftwire.RaftMessage) { c.m.transport.Send(to, msgs) }
 
 // AskMerge implements shard.MergeAsker.
-func (c storeCalls) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.MergeOutcome)) {
+func (c storeCalls) AskMerge(q shard.MergeOutcomeRequest, abort bool, done func(shard.MergeOutcome)) {
 	c.m.merges.AskMerge(q, abort, done)
 }
 

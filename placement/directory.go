@@ -132,8 +132,8 @@ func (d *Directory) RegisterNode(ctx context.Context, n Node) error {
 //
 // ErrInvalid means that the node does not support the cluster's version. If the version rises at the same time, either the node
 // sees the new version here, or the writer of the version sees the node.
-func (d *Directory) Join(ctx context.Context, nonce []byte, n Node, speaks clusterversion.Range) (base.StoreID, error) {
-	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, speaks), d.nextNumber(ctx))
+func (d *Directory) Join(ctx context.Context, nonce []byte, n Node, supported clusterversion.Range) (base.StoreID, error) {
+	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, supported), d.nextNumber(ctx))
 }
 
 // nextNumber gives a node the next id.

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/test/seeds"
 )
 
-func TestIDsNeverRepeatUnderRacesLostAnswersAndLeaderChanges(t *testing.T) {
+func TestIDsNeverRepeatUnderRacesLostResponsesAndLeaderChanges(t *testing.T) {
 	s := uint64(seeds.One(t))
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
 	kv.chaos = rand.New(rand.NewPCG(s, 1))

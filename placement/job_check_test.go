@@ -243,7 +243,7 @@ func TestABlockedDrainSaysWhyAndFailsInTheEnd(t *testing.T) {
 	}
 	// A move that was undone leaves its shard resting, and the drain says why.
 	j, w = drainCase(4)
-	w.Resting = map[base.ShardID]string{12: "the snapshot stalled"}
+	w.CoolingDown = map[base.ShardID]string{12: "the snapshot stalled"}
 	a = NextDrain(j, w)
 	if len(a.Start) != 2 || a.Start[0].Shard != 13 || !strings.Contains(stepTexts(a.Steps), "s12: the snapshot stalled") {
 		t.Errorf("%+v", a)

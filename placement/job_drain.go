@@ -25,8 +25,8 @@ type DrainInput struct {
 	Nodes map[base.StoreID]NodeStatus
 	// Shards are the shards that the index lists on the node, in any order.
 	Shards []*base.Descriptor
-	// Resting shards are left alone for now. The text says why.
-	Resting map[base.ShardID]string
+	// CoolingDown shards are left alone for now. The text says why.
+	CoolingDown map[base.ShardID]string
 	// Settling means that some nodes have not reported since this runner took over. No targets are chosen then, because
 	// the picture is incomplete.
 	Settling bool
@@ -162,7 +162,7 @@ func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked, waiti
 		if !ok {
 			continue
 		}
-		if why, resting := w.Resting[d.Shard]; resting {
+		if why, coolingDown := w.CoolingDown[d.Shard]; coolingDown {
 			blocked = append(blocked, d.Shard.String()+": "+why)
 			continue
 		}

@@ -30,8 +30,8 @@ type ScatterShard struct {
 type ScatterInput struct {
 	Nodes  map[base.StoreID]NodeStatus
 	Shards []ScatterShard
-	// Resting shards are left alone for now. The text says why.
-	Resting map[base.ShardID]string
+	// CoolingDown shards are left alone for now. The text says why.
+	CoolingDown map[base.ShardID]string
 	// Fits reports whether the rules hold at least as well after a replica moves to another node.
 	Fits func(d *base.Descriptor, from, to base.StoreID) bool
 	// Ranks ranks the nodes as leaders. It may be nil.
@@ -127,7 +127,7 @@ func (w *ScatterInput) layout(d *base.Descriptor) *copyset.Layout {
 func (w *ScatterInput) newMove(d *base.Descriptor, from, to base.StoreID, moving map[base.ShardID]base.StoreID) (Move, bool) {
 	r, has := d.ReplicaOn(from)
 	_, there := d.ReplicaOn(to)
-	if !has || there || moving[d.Shard] != 0 || w.Resting[d.Shard] != "" || !w.Fits(d, from, to) {
+	if !has || there || moving[d.Shard] != 0 || w.CoolingDown[d.Shard] != "" || !w.Fits(d, from, to) {
 		return Move{}, false
 	}
 	return Move{Shard: d.Shard, From: from, Replica: r.Replica, To: to, Learner: r.Role == base.RoleLearner, State: JobRunning}, true
@@ -226,7 +226,7 @@ func (w *ScatterInput) moveToEmptiest(ids []base.StoreID, count, least, most map
 // transfer returns a leadership that can go from a node with many leaders to a node with few that leads no worse.
 func (w *ScatterInput) transfer(ids []base.StoreID, count map[base.StoreID]int) (base.ShardID, base.StoreID) {
 	for _, s := range w.Shards {
-		if s.Leader == 0 || w.Resting[s.Desc.Shard] != "" {
+		if s.Leader == 0 || w.CoolingDown[s.Desc.Shard] != "" {
 			continue
 		}
 		var best base.StoreID

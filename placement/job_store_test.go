@@ -125,7 +125,7 @@ func TestOnlyTheLatestCopyOfAJobCanBeSaved(t *testing.T) {
 	}
 }
 
-func TestAJobCanBeSavedAgainAfterALostAnswer(t *testing.T) {
+func TestAJobCanBeSavedAgainAfterALostResponse(t *testing.T) {
 	ctx := context.Background()
 	d, kv := jobDirectory(t)
 	rng := seeds.Rand(t)

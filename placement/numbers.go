@@ -42,11 +42,11 @@ func (e *NumberError) Error() string {
 func (e *NumberError) Unwrap() error { return ErrStale }
 
 // JoinAs is Join for a node that brings its number, n.ID. A *NumberError says that it cannot have it.
-func (d *Directory) JoinAs(ctx context.Context, nonce []byte, n Node, speaks clusterversion.Range) (base.StoreID, error) {
+func (d *Directory) JoinAs(ctx context.Context, nonce []byte, n Node, supported clusterversion.Range) (base.StoreID, error) {
 	if n.ID == 0 || n.ID > maxNumber {
 		return 0, fmt.Errorf("cannot join as node %d: the id must be 1 to %d: %w", uint64(n.ID), uint64(maxNumber), ErrInvalid)
 	}
-	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, speaks), func() (base.StoreID, []wire.Sub, error) {
+	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, supported), func() (base.StoreID, []wire.Sub, error) {
 		steps, err := d.claim(ctx, &n)
 		return n.ID, steps, err
 	})

@@ -71,7 +71,7 @@ func TestANumberIsKeptUntilItsNodeHasReported(t *testing.T) {
 	}
 }
 
-func TestNoNumberIsGivenTwiceUnderRacesAndLostAnswers(t *testing.T) {
+func TestNoNumberIsGivenTwiceUnderRacesAndLostResponses(t *testing.T) {
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
 	rnd := rand.New(rand.NewPCG(uint64(seeds.One(t)), 3))
 	kv.chaos = rnd

@@ -225,7 +225,7 @@ const (
 	tagEnded       = 'z'
 	tagBalance     = 'b'
 	tagBackups     = 'B'
-	tagLife        = 'e'
+	tagHistory     = 'e'
 	tagDriver      = 'g'
 	tagCommission  = 'o'
 	tagRules       = 'r'
@@ -269,7 +269,7 @@ func NodeKey(id base.StoreID) []byte { return idKey(id, tagNode) }
 
 func drainKey(id base.StoreID) []byte      { return idKey(id, tagDrain) }
 func commissionKey(id base.StoreID) []byte { return idKey(id, tagCommission) }
-func lifeKey(id base.ShardID) []byte       { return idKey(id, tagLife) }
+func historyKey(id base.ShardID) []byte    { return idKey(id, tagHistory) }
 func jobKey(id JobID) []byte               { return idKey(id, tagJob) }
 func endedKey(id JobID) []byte             { return idKey(id, tagEnded) }
 func shardLock(id base.ShardID) []byte     { return idKey(id, tagLock, 's') }

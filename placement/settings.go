@@ -325,13 +325,13 @@ func (d *Directory) UpdateVersions(ctx context.Context, change func(*Versions) e
 }
 
 // versionCondition keeps a node out that does not support the cluster's version. The meta leader may not have raised an old record yet.
-func (d *Directory) versionCondition(ctx context.Context, addr string, speaks clusterversion.Range) func() ([]wire.Sub, error) {
+func (d *Directory) versionCondition(ctx context.Context, addr string, supported clusterversion.Range) func() ([]wire.Sub, error) {
 	return func() ([]wire.Sub, error) {
 		v, ver, err := d.versions(ctx)
 		if err != nil {
 			return nil, err
 		}
-		if err := speaks.Check("the node at "+addr, max(v.Accepted, clusterversion.Oldest)); err != nil {
+		if err := supported.Check("the node at "+addr, max(v.Accepted, clusterversion.Oldest)); err != nil {
 			return nil, fmt.Errorf("%w: %w", err, ErrInvalid)
 		}
 		return []wire.Sub{checkVersion(versionKey(), ver)}, nil

@@ -26,10 +26,10 @@ func sampleBalance() Balance {
 	}
 }
 
-func sampleLife() []LifeEvent {
-	return []LifeEvent{
-		{UnixMS: 1700000000123, Kind: LifeSplitFrom, Other: 2, Detail: "at \"k\""},
-		{UnixMS: 1700000000456, Kind: LifeLeader, Detail: "n3 leads at term 7"},
+func sampleHistory() []HistoryEvent {
+	return []HistoryEvent{
+		{UnixMS: 1700000000123, Kind: HistorySplitFrom, Other: 2, Detail: "at \"k\""},
+		{UnixMS: 1700000000456, Kind: HistoryLeader, Detail: "n3 leads at term 7"},
 	}
 }
 
@@ -41,7 +41,7 @@ func TestRecordsOfTheDriverMatchTheGoldenFile(t *testing.T) {
 	sub := commissionSub(258, Decommissioned)
 	fmt.Fprintf(&b, "commission %x %x\n", sub.Key, sub.Value)
 	fmt.Fprintf(&b, "term %x %x\n", driverKey(), appendNumber(nil, 9))
-	fmt.Fprintf(&b, "life %x %x\n", lifeKey(258), appendLife(nil, sampleLife()))
+	fmt.Fprintf(&b, "life %x %x\n", historyKey(258), appendHistory(nil, sampleHistory()))
 	checkGolden(t, "driver.golden", b.String())
 }
 
@@ -64,10 +64,10 @@ func TestRecordsOfTheDriverReadBackAsTheyWereWritten(t *testing.T) {
 			got, err := decodeCommission(b)
 			return commissionSub(2, got).Value, err
 		}, []byte{1, 4}},
-		"life": {appendLife(nil, sampleLife()), func(b []byte) ([]byte, error) {
-			got, err := decodeLife(b)
-			return appendLife(nil, got), err
-		}, appendLife(nil, []LifeEvent{{Kind: 99}})},
+		"life": {appendHistory(nil, sampleHistory()), func(b []byte) ([]byte, error) {
+			got, err := decodeHistory(b)
+			return appendHistory(nil, got), err
+		}, appendHistory(nil, []HistoryEvent{{Kind: 99}})},
 	} {
 		got, err := c.again(c.enc)
 		if err != nil || !bytes.Equal(got, c.enc) {
@@ -92,7 +92,7 @@ func FuzzRecordsOfTheDriverDecodeToWhatEncodesTheSame(f *testing.F) {
 	f.Add(bal.appendTo(nil))
 	f.Add((&Rules{Revision: 3, YAML: "rules: []\n"}).appendTo(nil))
 	f.Add(commissionSub(2, Removed).Value)
-	f.Add(appendLife(nil, sampleLife()))
+	f.Add(appendHistory(nil, sampleHistory()))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if got, err := decodeRules(b); err == nil && !bytes.Equal(got.appendTo(nil), b) {
 			t.Errorf("rules %x", b)
@@ -105,8 +105,8 @@ func FuzzRecordsOfTheDriverDecodeToWhatEncodesTheSame(f *testing.F) {
 				t.Errorf("balance %x: %+v, again %+v %v", b, got, again, err)
 			}
 		}
-		if got, err := decodeLife(b); err == nil {
-			if again, err := decodeLife(appendLife(nil, got)); err != nil || len(again) != len(got) {
+		if got, err := decodeHistory(b); err == nil {
+			if again, err := decodeHistory(appendHistory(nil, got)); err != nil || len(again) != len(got) {
 				t.Errorf("life %x: %v", b, err)
 			}
 		}
@@ -181,8 +181,8 @@ func TestOnlyTheDriverOfTheLatestTermStartsOperators(t *testing.T) {
 	if err := d.CreateDriverJob(ctx, old, moveJob(3)); !errors.Is(err, ErrStale) {
 		t.Errorf("an operator of the earlier driver: %v", err)
 	}
-	life := map[base.ShardID][]LifeEvent{2: sampleLife()}
-	if err := d.AddLife(ctx, old, life); !errors.Is(err, ErrStale) {
+	history := map[base.ShardID][]HistoryEvent{2: sampleHistory()}
+	if err := d.AddHistory(ctx, old, history); !errors.Is(err, ErrStale) {
 		t.Errorf("a life of the earlier driver: %v", err)
 	}
 	if _, err := d.TakeDriverToken(ctx, 8); !errors.Is(err, ErrStale) {
@@ -194,7 +194,7 @@ func TestOnlyTheDriverOfTheLatestTermStartsOperators(t *testing.T) {
 	}
 }
 
-func TestDriverTokenIsTakenAfterALostAnswer(t *testing.T) {
+func TestDriverTokenIsTakenAfterALostResponse(t *testing.T) {
 	rng := seeds.Rand(t)
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
 	kv.chaos = rng
@@ -215,41 +215,41 @@ func TestShardHistoryKeepsItsFirstAndLatestEvents(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 5 {
-		events := make(map[base.ShardID][]LifeEvent)
+		events := make(map[base.ShardID][]HistoryEvent)
 		for shard := base.ShardID(2); shard < 100; shard++ {
 			for k := range 40 {
-				events[shard] = append(events[shard], LifeEvent{UnixMS: uint64(100*i + k), Kind: LifeLeader, Detail: "x"})
+				events[shard] = append(events[shard], HistoryEvent{UnixMS: uint64(100*i + k), Kind: HistoryLeader, Detail: "x"})
 			}
 		}
-		if err := d.AddLife(ctx, f, events); err != nil {
+		if err := d.AddHistory(ctx, f, events); err != nil {
 			t.Fatal(err)
 		}
 	}
-	life, err := d.Life(ctx, 99, 1000)
-	if err != nil || len(life) != maxLife || life[0].UnixMS != 0 || life[maxLife-1].UnixMS != 439 {
-		t.Fatalf("%d events, %v", len(life), err)
+	history, err := d.History(ctx, 99, 1000)
+	if err != nil || len(history) != maxHistory || history[0].UnixMS != 0 || history[maxHistory-1].UnixMS != 439 {
+		t.Fatalf("%d events, %v", len(history), err)
 	}
-	if some, err := d.Life(ctx, 99, 2); err != nil || len(some) != 2 || some[1].UnixMS != 439 {
+	if some, err := d.History(ctx, 99, 2); err != nil || len(some) != 2 || some[1].UnixMS != 439 {
 		t.Errorf("the last two: %v %v", some, err)
 	}
-	if none, err := d.Life(ctx, 1000, 2); err != nil || len(none) != 0 {
+	if none, err := d.History(ctx, 1000, 2); err != nil || len(none) != 0 {
 		t.Errorf("a shard without a life: %v %v", none, err)
 	}
-	merged := map[base.ShardID][]LifeEvent{5: {{UnixMS: 1000, Kind: LifeMergedInto, Other: 4}}}
-	if err := d.AddLife(ctx, f, merged); err != nil {
+	merged := map[base.ShardID][]HistoryEvent{5: {{UnixMS: 1000, Kind: HistoryMergedInto, Other: 4}}}
+	if err := d.AddHistory(ctx, f, merged); err != nil {
 		t.Fatal(err)
 	}
-	for i, want := range []int{maxLife, 0} {
+	for i, want := range []int{maxHistory, 0} {
 		before := uint64(1000 + i)
-		if _, err := d.TrimLives(ctx, f, before, 0); err != nil {
+		if _, err := d.TrimHistories(ctx, f, before, 0); err != nil {
 			t.Fatal(err)
 		}
-		if life, _ = d.Life(ctx, 5, 1000); len(life) != want {
-			t.Errorf("before %d: %d events, want %d", before, len(life), want)
+		if history, _ = d.History(ctx, 5, 1000); len(history) != want {
+			t.Errorf("before %d: %d events, want %d", before, len(history), want)
 		}
 	}
-	if life, _ = d.Life(ctx, 4, 1000); len(life) != maxLife {
-		t.Errorf("a living shard keeps %d events", len(life))
+	if history, _ = d.History(ctx, 4, 1000); len(history) != maxHistory {
+		t.Errorf("a living shard keeps %d events", len(history))
 	}
 }
 

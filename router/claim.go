@@ -29,7 +29,7 @@ type Claim struct {
 // An owner of 0 makes a new claim. The owner of an earlier claim renews it, and no other writer comes in between.
 func (r *Router) Claim(ctx context.Context, owner uint64, steps []byte, d time.Duration) Claim {
 	c := Claim{Owner: cmp.Or(owner, rand.Uint64(), 1), began: time.Now()}
-	pieces, _ := r.Cut(ctx, withoutValues(steps)) // the transaction will meet that error itself
+	pieces, _ := r.Divide(ctx, withoutValues(steps)) // the transaction will meet that error itself
 	for i := range pieces {
 		c.Keys = append(c.Keys, pieces[i].Span.Start)
 		if _, err := r.Do(ctx, c.op(&pieces[i], d)); err != nil {

@@ -17,12 +17,12 @@ func (*electing) Lookup(context.Context, []byte, bool) ([]Route, error) {
 	return []Route{{Desc: basetest.Desc(2, "", "", 1), Leader: 1}}, nil
 }
 
-func (e *electing) Send(_ context.Context, _ base.StoreID, _ *wire.Op, done func(wire.Answer, error)) {
-	a := wire.Answer{Code: wire.OK}
+func (e *electing) Send(_ context.Context, _ base.StoreID, _ *wire.Op, done func(wire.Response, error)) {
+	resp := wire.Response{Code: wire.OK}
 	if e.requests++; e.requests < e.until {
-		a.Code = wire.Unavailable
+		resp.Code = wire.Unavailable
 	}
-	done(a, nil)
+	done(resp, nil)
 }
 
 // Unclaim outlasts its context, so a wish to give up can end neither it nor its pauses.

@@ -13,14 +13,14 @@ import (
 
 // An operation that its context has ended says so, and a write whose outcome is unknown says that as well.
 func TestAnOperationThatItsContextEndsMatchesTheContextsError(t *testing.T) {
-	ambiguous := wire.Answer{Code: wire.Ambiguous, Payload: []byte("deadline passed before it was committed")}
+	ambiguous := wire.Response{Code: wire.Ambiguous, Payload: []byte("deadline passed before it was committed")}
 	for _, tc := range []struct {
-		name   string
-		op     wire.Op
-		answer any
-		after  time.Duration // until the node answers
-		cancel bool
-		kind   error
+		name     string
+		op       wire.Op
+		response any
+		after    time.Duration // until the node answers
+		cancel   bool
+		kind     error
 	}{
 		{"write without an answer", put, silent{}, 0, false, ErrAmbiguous},
 		{"write that is cancelled", put, silent{}, 0, true, ErrAmbiguous},
@@ -28,12 +28,12 @@ func TestAnOperationThatItsContextEndsMatchesTheContextsError(t *testing.T) {
 		{"write that breaks off earlier", put, errBroke, 0, false, ErrAmbiguous},
 		{"read without an answer", get, silent{}, 0, false, ErrUnavailable},
 		{"read that is cancelled", get, silent{}, 0, true, ErrUnavailable},
-		{"write that nobody takes", put, wire.Answer{Code: wire.Busy}, 0, false, ErrOverloaded},
+		{"write that nobody takes", put, wire.Response{Code: wire.Busy}, 0, false, ErrOverloaded},
 		{"write that has no leader", put, aLost, 0, false, ErrUnavailable},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := New(Config{Directory: newWorld(0), Sender: &late{script: script{answers: []any{tc.answer}}, after: tc.after}})
+				r := New(Config{Directory: newWorld(0), Sender: &late{script: script{responses: []any{tc.response}}, after: tc.after}})
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
 				want := context.DeadlineExceeded
@@ -45,7 +45,7 @@ func TestAnOperationThatItsContextEndsMatchesTheContextsError(t *testing.T) {
 				if !errors.Is(err, tc.kind) {
 					t.Errorf("%v, want %v", err, tc.kind)
 				}
-				if ended := tc.answer != errBroke; errors.Is(err, want) != ended {
+				if ended := tc.response != errBroke; errors.Is(err, want) != ended {
 					t.Errorf("%v matches %v: %t, want %t", err, want, !ended, ended)
 				}
 				synctest.Wait()
@@ -60,7 +60,7 @@ type late struct {
 	after time.Duration
 }
 
-func (l *late) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (l *late) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if l.after == 0 {
 		l.script.Send(ctx, to, op, done)
 		return
@@ -71,11 +71,11 @@ func (l *late) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func
 // A pause that would reach past the deadline does not end an operation early: what comes back shortly before the end still
 // serves it.
 func TestAnOperationUsesItsWholeDeadline(t *testing.T) {
-	for _, refusal := range []wire.Answer{{Code: wire.Busy, Arg: 2000}, aLost, {Code: wire.DiskFull}} {
+	for _, refusal := range []wire.Response{{Code: wire.Busy, Arg: 2000}, aLost, {Code: wire.DiskFull}} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(0)
 			free := time.Now().Add(1900 * time.Millisecond)
-			s := senderFunc(func(_ base.StoreID, _ *wire.Op, done func(wire.Answer, error)) {
+			s := senderFunc(func(_ base.StoreID, _ *wire.Op, done func(wire.Response, error)) {
 				if time.Now().Before(free) {
 					done(refusal, nil)
 					return
@@ -92,8 +92,8 @@ func TestAnOperationUsesItsWholeDeadline(t *testing.T) {
 	}
 }
 
-type senderFunc func(to base.StoreID, op *wire.Op, done func(wire.Answer, error))
+type senderFunc func(to base.StoreID, op *wire.Op, done func(wire.Response, error))
 
-func (f senderFunc) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (f senderFunc) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	f(to, op, done)
 }

@@ -16,33 +16,33 @@ import (
 // slowWorld takes a millisecond for each operation, and may answer in place of its world.
 type slowWorld struct {
 	*world
-	answer func(op *wire.Op) *wire.Answer // nil result: the world answers
+	respond func(op *wire.Op) *wire.Response // nil result: the world answers
 }
 
-func (w slowWorld) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (w slowWorld) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	time.Sleep(time.Millisecond)
-	if a := w.answer(op); a != nil {
-		done(*a, nil)
+	if resp := w.respond(op); resp != nil {
+		done(*resp, nil)
 		return
 	}
 	w.world.Send(ctx, to, op, done)
 }
 
 // oneKeyPerShard returns a router for so many shards with one row each.
-func oneKeyPerShard(shards int, answer func(op *wire.Op) *wire.Answer) (*Router, *world) {
+func oneKeyPerShard(shards int, respond func(op *wire.Op) *wire.Response) (*Router, *world) {
 	var splits []int
 	for i := 1; i < shards; i++ {
 		splits = append(splits, i)
 	}
 	w := newWorld(shards, splits...)
-	return New(Config{Directory: w, Sender: slowWorld{w, answer}, Sessions: true, Cluster: func() base.ClusterID { return base.ClusterID{} }}), w
+	return New(Config{Directory: w, Sender: slowWorld{w, respond}, Sessions: true, Cluster: func() base.ClusterID { return base.ClusterID{} }}), w
 }
 
 func TestDeleteRangeWorksOnManyShardsAtATime(t *testing.T) {
 	// A shard takes one round, or more if the router has to find its leader.
 	for shards, want := range map[int]struct{ least, most time.Duration }{8: {8, 24}, 512: {8, 90}} {
 		synctest.Test(t, func(t *testing.T) {
-			r, w := oneKeyPerShard(shards, func(*wire.Op) *wire.Answer { return nil })
+			r, w := oneKeyPerShard(shards, func(*wire.Op) *wire.Response { return nil })
 			began := time.Now()
 			n, err := r.DeleteRange(t.Context(), base.UserStart(), base.UserEnd())
 			rounds := time.Since(began) / time.Millisecond
@@ -56,7 +56,7 @@ func TestDeleteRangeWorksOnManyShardsAtATime(t *testing.T) {
 func TestDeleteRangeDeletesEachShardInOnePieceAfterMergesThatItHasNotSeen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const shards = 64
-		r, w := oneKeyPerShard(shards, func(*wire.Op) *wire.Answer { return nil })
+		r, w := oneKeyPerShard(shards, func(*wire.Op) *wire.Response { return nil })
 		for i := range shards {
 			if _, err := r.Do(t.Context(), wire.Op{Code: wire.OpGet, Key: key(i)}); err != nil {
 				t.Fatal(err)
@@ -75,18 +75,18 @@ func TestResolvingADeleteRangeSettlesAllItsUnknownParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		open, resolving := make(map[wire.Session]bool), false
-		r, _ := oneKeyPerShard(64, func(op *wire.Op) *wire.Answer {
+		r, _ := oneKeyPerShard(64, func(op *wire.Op) *wire.Response {
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
 			case resolving:
 				delete(open, op.Session)
-				return &wire.Answer{}
+				return &wire.Response{}
 			case bytes.Equal(op.Key, key(41)):
-				return &wire.Answer{Code: wire.Invalid}
+				return &wire.Response{Code: wire.Invalid}
 			case bytes.Compare(op.Key, key(41)) > 0:
 				open[op.Session] = true
-				return &wire.Answer{Code: wire.Ambiguous, Flags: wire.FlagRecorded}
+				return &wire.Response{Code: wire.Ambiguous, Flags: wire.FlagRecorded}
 			}
 			return nil
 		})

@@ -9,7 +9,7 @@ import (
 
 func TestALeaderThatIsNamedAfterAnElectionIsAskedWithoutAPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		leads := func(store uint64) wire.Answer { return wire.Answer{Code: wire.NotLeader, Arg: store} }
+		leads := func(store uint64) wire.Response { return wire.Response{Code: wire.NotLeader, Arg: store} }
 		s, _, _, err := play(t, put, aLost, aLost, aLost, leads(3), leads(1), aOK)
 		if err != nil {
 			t.Fatal(err)

@@ -18,15 +18,15 @@ const (
 
 // DoMany runs independent operations at the same time, a bounded part of them at once: those for one node leave in one
 // frame. Answer and error i belong to operation i, as from Do. Once ctx has ended nothing more is sent.
-func (r *Router) DoMany(ctx context.Context, ops []wire.Op) ([]wire.Answer, []error) {
-	answers, errs := make([]wire.Answer, len(ops)), make([]error, len(ops))
-	r.DoEach(ctx, ops, func(i int, a wire.Answer, err error) { answers[i], errs[i] = a, err })
-	return answers, errs
+func (r *Router) DoMany(ctx context.Context, ops []wire.Op) ([]wire.Response, []error) {
+	responses, errs := make([]wire.Response, len(ops)), make([]error, len(ops))
+	r.DoEach(ctx, ops, func(i int, resp wire.Response, err error) { responses[i], errs[i] = resp, err })
+	return responses, errs
 }
 
 // DoEach is DoMany for a caller that acts on some results before all are there. It calls result once for each operation, on
 // the caller's goroutine. It waits for the attempts of one round in the order of the operations.
-func (r *Router) DoEach(ctx context.Context, ops []wire.Op, result func(i int, a wire.Answer, err error)) {
+func (r *Router) DoEach(ctx context.Context, ops []wire.Op, result func(i int, resp wire.Response, err error)) {
 	var reqs []request
 	for at := 0; at < len(ops); {
 		n := r.batchOf(ops[at:])
@@ -42,11 +42,11 @@ func (r *Router) DoEach(ctx context.Context, ops []wire.Op, result func(i int, a
 		bytes := 0
 		r.runMany(ctx, reqs, func(i int) {
 			r.release(&reqs[i])
-			bytes += len(reqs[i].answer.Payload)
-			result(at+i, reqs[i].answer, reqs[i].err)
+			bytes += len(reqs[i].response.Payload)
+			result(at+i, reqs[i].response, reqs[i].err)
 		})
 		if ops[at].Code.IsRead() {
-			r.sawAnswers(n, bytes)
+			r.sawResponses(n, bytes)
 		}
 		at += n
 	}
@@ -68,8 +68,8 @@ func (r *Router) batchOf(ops []wire.Op) int {
 	return n
 }
 
-// sawAnswers corrects the guess: at once upwards, slowly downwards.
-func (r *Router) sawAnswers(n, bytes int) {
+// sawResponses corrects the guess: at once upwards, slowly downwards.
+func (r *Router) sawResponses(n, bytes int) {
 	old, now := r.rowBytes.Load(), int64(bytes/n)+1
 	if now < old {
 		now = old - (old-now)/4
@@ -120,7 +120,7 @@ type round struct{ to []share }
 type share struct {
 	store base.StoreID
 	ops   []*wire.Op
-	dones []func(wire.Answer, error)
+	dones []func(wire.Response, error)
 }
 
 func (o *round) add(req *request) {

@@ -16,12 +16,12 @@ type many struct {
 	most int   // bytes of answers that were under way at once
 }
 
-func (m *many) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Answer, error)) {
+func (m *many) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Response, error)) {
 	bytes := 0
 	for i, op := range ops {
-		m.Send(ctx, to, op, func(a wire.Answer, err error) {
-			bytes += len(a.Payload)
-			dones[i](a, err)
+		m.Send(ctx, to, op, func(resp wire.Response, err error) {
+			bytes += len(resp.Payload)
+			dones[i](resp, err)
 		})
 	}
 	m.lots, m.most = append(m.lots, len(ops)), max(m.most, bytes)
@@ -39,10 +39,10 @@ func TestOperationsForOneNodeLeaveTogetherWhateverTheirShard(t *testing.T) {
 	r := New(Config{Directory: m, Sender: m})
 	r.DoMany(context.Background(), gets(600)) // finds out who leads what
 	m.lots = nil
-	answers, errs := r.DoMany(context.Background(), gets(600))
-	for i := range answers {
-		if errs[i] != nil || string(answers[i].Payload) != m.rows[string(key(i))] {
-			t.Fatalf("%d: %q, %v", i, answers[i].Payload, errs[i])
+	responses, errs := r.DoMany(context.Background(), gets(600))
+	for i := range responses {
+		if errs[i] != nil || string(responses[i].Payload) != m.rows[string(key(i))] {
+			t.Fatalf("%d: %q, %v", i, responses[i].Payload, errs[i])
 		}
 	}
 	if !slices.Equal(m.lots, []int{200, 200, 200}) {
@@ -50,7 +50,7 @@ func TestOperationsForOneNodeLeaveTogetherWhateverTheirShard(t *testing.T) {
 	}
 }
 
-func TestManyOperationsAreBoundedByWhatTheirAnswersTake(t *testing.T) {
+func TestManyOperationsAreBoundedByWhatTheirResponsesTake(t *testing.T) {
 	m := &many{world: newWorld(200)}
 	for k := range m.rows {
 		m.rows[k] = string(make([]byte, 1<<20))

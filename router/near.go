@@ -176,14 +176,14 @@ func (req *request) askOthersForHistory() bool {
 }
 
 // learnNear takes from the answer of a replica what it says about the shard. The next one is asked whatever it says.
-func (r *Router) learnNear(req *request, act action, a *wire.Answer) {
+func (r *Router) learnNear(req *request, act action, resp *wire.Response) {
 	switch act {
 	case follow:
-		if lead := base.StoreID(a.Arg); lead != 0 && lead != req.store {
+		if lead := base.StoreID(resp.Arg); lead != 0 && lead != req.store {
 			req.entry.leader.Store(uint64(lead))
 		}
 	case repair:
-		r.insertAll(req.store, a)
+		r.insertAll(req.store, resp)
 	case search:
 		req.lookup = true // the replica was moved: later reads should know
 	case another:

@@ -33,9 +33,9 @@ func (w *world) take() []base.StoreID {
 
 func mustDo(t *testing.T, r *Router, op wire.Op) {
 	t.Helper()
-	a, err := r.Do(context.Background(), op)
-	if err != nil || string(a.Payload) != "v1" {
-		t.Fatalf("%q, %v", a.Payload, err)
+	resp, err := r.Do(context.Background(), op)
+	if err != nil || string(resp.Payload) != "v1" {
+		t.Fatalf("%q, %v", resp.Payload, err)
 	}
 }
 
@@ -44,9 +44,9 @@ func TestAReadForAnyReplicaGoesToTheNearestAndFailsOverToTheLeaderLast(t *testin
 		// The leader is the nearest but one.
 		w, r := nearWorld(func(s base.StoreID) int { return []int{0, 1, 0, 2}[s] })
 		down := map[base.StoreID]bool{}
-		w.atReplica = func(to base.StoreID, _ *wire.Op) *wire.Answer {
+		w.atReplica = func(to base.StoreID, _ *wire.Op) *wire.Response {
 			if down[to] {
-				return &wire.Answer{Code: wire.Unavailable}
+				return &wire.Response{Code: wire.Unavailable}
 			}
 			return nil
 		}
@@ -93,23 +93,23 @@ func TestOfEquallyNearReplicasTheLeaderServesStaleReadsInTurnAndFollowerReadsLas
 	}
 }
 
-func TestAReplicaThatIsBehindOrGoneCostsOneQuestionMore(t *testing.T) {
+func TestAReplicaThatIsBehindOrGoneCostsOneRequestMore(t *testing.T) {
 	old := desc(2, base.UserStart(), base.UserEnd(), 0)
 	for name, tc := range map[string]struct {
-		answer  wire.Answer
-		lookups int // besides the first
+		response wire.Response
+		lookups  int // besides the first
 	}{
 		"its descriptor is older": {mismatch(old), 0},
-		"it knows no leader":      {wire.Answer{Code: wire.NotLeader}, 0},
-		"it names a leader":       {wire.Answer{Code: wire.NotLeader, Arg: 2}, 0},
-		"it has left":             {wire.Answer{Code: wire.ShardNotFound}, 1},
-		"it is overloaded":        {wire.Answer{Code: wire.Busy, Arg: 1}, 0},
-		"it did not hear back":    {wire.Answer{Code: wire.TimedOut}, 0},
+		"it knows no leader":      {wire.Response{Code: wire.NotLeader}, 0},
+		"it names a leader":       {wire.Response{Code: wire.NotLeader, Arg: 2}, 0},
+		"it has left":             {wire.Response{Code: wire.ShardNotFound}, 1},
+		"it is overloaded":        {wire.Response{Code: wire.Busy, Arg: 1}, 0},
+		"it did not hear back":    {wire.Response{Code: wire.TimedOut}, 0},
 	} {
 		w, r := nearWorld(func(s base.StoreID) int { return int(s) })
-		w.atReplica = func(to base.StoreID, _ *wire.Op) *wire.Answer {
+		w.atReplica = func(to base.StoreID, _ *wire.Op) *wire.Response {
 			if to == 3 {
-				return &tc.answer
+				return &tc.response
 			}
 			return nil
 		}
@@ -126,10 +126,10 @@ func TestAReplicaThatIsBehindOrGoneCostsOneQuestionMore(t *testing.T) {
 func TestWhenNoReplicaServesAReadItGoesOnLikeAnyOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, r := nearWorld(nil)
-		tries := 0
-		w.atReplica = func(to base.StoreID, _ *wire.Op) *wire.Answer {
-			if tries++; tries <= 5 {
-				return &wire.Answer{Code: wire.NotLeader, Arg: 2}
+		attempts := 0
+		w.atReplica = func(to base.StoreID, _ *wire.Op) *wire.Response {
+			if attempts++; attempts <= 5 {
+				return &wire.Response{Code: wire.NotLeader, Arg: 2}
 			}
 			return nil
 		}

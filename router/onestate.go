@@ -151,7 +151,7 @@ func (c *cursor) fetchAtFollower(ctx context.Context) (page, error) {
 		if err != nil {
 			return page{}, err
 		}
-		c.when, c.stamps = when{due: before.when.due}, true
+		c.when, c.timestamps = when{due: before.when.due}, true
 		p, err := c.fetchPage(ctx)
 		if err == nil && spanCovers(fixed.asked, p.asked) { // unless shards have been merged meanwhile
 			if rd, _ := p.read(p.asked, p.n, c.o.Reverse); rd.changed() > before.when.at {
@@ -162,18 +162,18 @@ func (c *cursor) fetchAtFollower(ctx context.Context) (page, error) {
 		} else if err == nil {
 			continue
 		}
-		c.when, c.stamps = before.when, before.stamps
+		c.when, c.timestamps = before.when, before.timestamps
 		return p, err
 	}
 }
 
 // Gets is the result of GetOneState. Element i of each slice belongs to key i.
 type Gets struct {
-	// Answers and Errs are as from DoMany. An error may also be ErrHistoryLost.
-	Answers []wire.Answer
-	Errs    []error
-	// Stamps have been cut off the answers. They are zero if the mode asks for no single state.
-	Stamps []wire.Stamps
+	// Responses and Errs are as from DoMany. An error may also be ErrHistoryLost.
+	Responses []wire.Response
+	Errs      []error
+	// Timestamps have been cut off the answers. They are zero if the mode asks for no single state.
+	Timestamps []wire.Timestamps
 	// The answers hold at each version from Since.Version up to Until. Until is lower if no such version is known.
 	Since State
 	Until uint64
@@ -220,7 +220,7 @@ func (r *Router) inOneShard(ctx context.Context, keys [][]byte) bool {
 func (r *Router) getEach(ctx context.Context, keys [][]byte, m ReadMode, w when) Gets {
 	op := wire.Op{Code: wire.OpGet}
 	if m.OneState() {
-		op.Flags = wire.FlagStamps
+		op.Flags = wire.FlagTimestamps
 	}
 	m.Set(&op)
 	w.set(&op)
@@ -228,18 +228,18 @@ func (r *Router) getEach(ctx context.Context, keys [][]byte, m ReadMode, w when)
 	for i, key := range keys {
 		ops[i], ops[i].Key = op, key
 	}
-	g := Gets{Stamps: make([]wire.Stamps, len(keys)), Until: math.MaxUint64}
-	g.Answers, g.Errs = r.DoMany(ctx, ops)
+	g := Gets{Timestamps: make([]wire.Timestamps, len(keys)), Until: math.MaxUint64}
+	g.Responses, g.Errs = r.DoMany(ctx, ops)
 	var all overlap
-	for i := range g.Answers {
-		switch a := &g.Answers[i]; {
+	for i := range g.Responses {
+		switch resp := &g.Responses[i]; {
 		case g.Errs[i] != nil || !m.OneState():
-		case a.Code == wire.ConditionFailed:
-			g.Errs[i] = historyLost(a)
+		case resp.Code == wire.ConditionFailed:
+			g.Errs[i] = historyLost(resp)
 		default:
-			g.Stamps[i] = a.CutStamps()
-			g.Standby = g.Standby || isStandby(a.Flags)
-			all.add(&Read{Version: a.Arg, Stamps: g.Stamps[i], node: a.Node})
+			g.Timestamps[i] = resp.CutTimestamps()
+			g.Standby = g.Standby || isStandby(resp.Flags)
+			all.add(&Read{Version: resp.Arg, Timestamps: g.Timestamps[i], node: resp.Node})
 		}
 	}
 	if all.reads > 0 {
@@ -253,13 +253,13 @@ func (r *Router) catchUp(ctx context.Context, keys [][]byte, m ReadMode, g *Gets
 	var behind [][]byte
 	var places []int
 	for i, key := range keys {
-		if g.Errs[i] == nil && g.Stamps[i].Before < g.Since.Version {
+		if g.Errs[i] == nil && g.Timestamps[i].Before < g.Since.Version {
 			behind, places = append(behind, key), append(places, i)
 		}
 	}
 	again := r.getAt(ctx, behind, m, &g.Since)
 	for k, i := range places {
-		g.Answers[i], g.Errs[i], g.Stamps[i] = again.Answers[k], again.Errs[k], again.Stamps[k]
+		g.Responses[i], g.Errs[i], g.Timestamps[i] = again.Responses[k], again.Errs[k], again.Timestamps[k]
 	}
 	g.Until = g.Since.Version
 }
@@ -269,9 +269,9 @@ func (r *Router) catchUp(ctx context.Context, keys [][]byte, m ReadMode, g *Gets
 func (r *Router) stillHold(ctx context.Context, keys [][]byte, m ReadMode, g *Gets) bool {
 	again := r.getEach(ctx, keys, m, when{})
 	for i := range keys {
-		version := g.Answers[i].Arg
-		cameAndWent := version == 0 && again.Stamps[i].Removed > g.Stamps[i].Before
-		if g.Errs[i] == nil && (again.Errs[i] != nil || again.Answers[i].Arg != version || cameAndWent) {
+		version := g.Responses[i].Arg
+		cameAndWent := version == 0 && again.Timestamps[i].Removed > g.Timestamps[i].Before
+		if g.Errs[i] == nil && (again.Errs[i] != nil || again.Responses[i].Arg != version || cameAndWent) {
 			return false
 		}
 	}
@@ -282,10 +282,10 @@ func (r *Router) stillHold(ctx context.Context, keys [][]byte, m ReadMode, g *Ge
 func (r *Router) getAt(ctx context.Context, keys [][]byte, m ReadMode, at *State) Gets {
 	w := at.when()
 	g := r.getEach(ctx, keys, ReadMode{Expiry: m.Expiry}, w)
-	for i := range g.Answers {
-		if a := &g.Answers[i]; g.Errs[i] == nil {
-			g.Errs[i] = r.check(at, keys[i], nil, a.Lag, a.Flags)
-			w.hideExpired(a, m.Expiry)
+	for i := range g.Responses {
+		if resp := &g.Responses[i]; g.Errs[i] == nil {
+			g.Errs[i] = r.check(at, keys[i], nil, resp.Lag, resp.Flags)
+			w.hideExpired(resp, m.Expiry)
 		}
 	}
 	g.Since, g.Until = *at, at.Version

@@ -57,12 +57,12 @@ func (c *choice) open(ctx context.Context, borrowed bool) *Past {
 func (p *Past) Close() { p.renewer.stop() }
 
 // Get reads keys of the spans, as DoMany does. It fails with ErrHistoryLost or an *Error.
-func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Answer, error) {
-	answers, err := p.r.getTracked(ctx, keys, p.when(), new(ReadSet))
-	for i := 0; i < len(answers) && err == nil; i++ {
-		err = p.r.check(&p.State, keys[i], nil, answers[i].Lag, answers[i].Flags)
+func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Response, error) {
+	responses, err := p.r.getTracked(ctx, keys, p.when(), new(ReadSet))
+	for i := 0; i < len(responses) && err == nil; i++ {
+		err = p.r.check(&p.State, keys[i], nil, responses[i].Lag, responses[i].Flags)
 	}
-	return answers, err
+	return responses, err
 }
 
 // Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.

@@ -26,14 +26,14 @@ const (
 
 // decide is the one table from what came back to what to do. Every code but Ambiguous says that a write did not and
 // never will happen, so all of them may be followed by another attempt.
-func decide(write bool, a *wire.Answer, err error) action {
+func decide(write bool, resp *wire.Response, err error) action {
 	switch {
-	case err == nil && a.Code == wire.DiskFull && a.Arg == wire.DiskFullForGood:
+	case err == nil && resp.Code == wire.DiskFull && resp.Arg == wire.DiskFullForGood:
 		return refuse // no other leader has room either
-	case err == nil && isMisrouted(a):
+	case err == nil && isMisrouted(resp):
 		return search
 	case err == nil:
-		return decideCode(write, a.Code)
+		return decideCode(write, resp.Code)
 	case errors.Is(err, ErrNotSent):
 		switch {
 		case errors.Is(err, ErrClosed), errors.Is(err, ErrDenied):
@@ -52,8 +52,8 @@ func decide(write bool, a *wire.Answer, err error) action {
 
 // isMisrouted reports whether a shard has refused a key that the route has in its range, although the epochs agree. That happens
 // if the route is from before the cluster was built again.
-func isMisrouted(a *wire.Answer) bool {
-	return a.Code == wire.Invalid && a.Flags&wire.FlagMisrouted != 0
+func isMisrouted(resp *wire.Response) bool {
+	return resp.Code == wire.Invalid && resp.Flags&wire.FlagMisrouted != 0
 }
 
 func decideCode(write bool, c wire.Code) action {
@@ -80,8 +80,8 @@ func decideCode(write bool, c wire.Code) action {
 	return another
 }
 
-// answerError is the Reason made of an answer that is not a result.
-type answerError struct {
+// responseError is the Reason made of an answer that is not a result.
+type responseError struct {
 	code    wire.Code
 	arg     uint64
 	text    string
@@ -90,17 +90,17 @@ type answerError struct {
 	tooLate bool
 }
 
-func reasonOf(a *wire.Answer) error {
-	e := &answerError{code: a.Code, arg: a.Arg, denied: a.Code == wire.Invalid && a.Flags&wire.FlagDenied != 0}
-	e.locked, e.tooLate = a.Flags&wire.FlagLocked != 0, a.Code == wire.Busy && a.Flags&wire.FlagTooLate != 0
-	switch a.Code {
+func reasonOf(resp *wire.Response) error {
+	e := &responseError{code: resp.Code, arg: resp.Arg, denied: resp.Code == wire.Invalid && resp.Flags&wire.FlagDenied != 0}
+	e.locked, e.tooLate = resp.Flags&wire.FlagLocked != 0, resp.Code == wire.Busy && resp.Flags&wire.FlagTooLate != 0
+	switch resp.Code {
 	case wire.Busy, wire.Ambiguous, wire.Invalid, wire.Unavailable, wire.TimedOut, wire.Failed, wire.DiskFull:
-		e.text = string(a.Payload[:min(len(a.Payload), 512)])
+		e.text = string(resp.Payload[:min(len(resp.Payload), 512)])
 	}
 	return e
 }
 
-func (e *answerError) Error() string {
+func (e *responseError) Error() string {
 	switch {
 	case e.denied, e.locked:
 		return e.text
@@ -113,23 +113,23 @@ func (e *answerError) Error() string {
 }
 
 // Is makes the error match ErrTooLate.
-func (e *answerError) Is(target error) bool { return e.tooLate && target == ErrTooLate }
+func (e *responseError) Is(target error) bool { return e.tooLate && target == ErrTooLate }
 
 // overloaded reports whether the reason of the last attempt was fullness.
 func overloaded(err error) bool {
-	var ae *answerError
+	var ae *responseError
 	return errors.Is(err, ErrQueueFull) || errors.Is(err, ErrOverloaded) || errors.As(err, &ae) && ae.code == wire.Busy && !ae.locked
 }
 
 // diskFull reports whether the reason of the last attempt was a full disk.
 func diskFull(err error) bool {
-	var ae *answerError
+	var ae *responseError
 	return errors.As(err, &ae) && ae.code == wire.DiskFull
 }
 
 // denied reports whether a node has refused the operation, or to say where its keys are, because the caller may not do it.
 func denied(err error) bool {
-	var ae *answerError
+	var ae *responseError
 	return errors.Is(err, ErrDenied) || errors.As(err, &ae) && ae.denied
 }
 
@@ -144,10 +144,10 @@ type pacer struct {
 	pauses   int  // so far
 }
 
-func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
+func (p *pacer) next(act action, resp *wire.Response, cfg *Config) time.Duration {
 	if act == follow {
-		elected := p.electing && a.Arg != 0
-		p.electing = a.Arg == 0
+		elected := p.electing && resp.Arg != 0
+		p.electing = resp.Arg == 0
 		if elected {
 			return 0
 		}
@@ -158,9 +158,9 @@ func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
 	}
 	d := ctxutil.Backoff{First: cfg.BackoffMin, Most: max(cfg.BackoffMin, cfg.BackoffMax), Factor: 1.5, Jitter: 0.5}.At(p.pauses)
 	p.pauses++
-	if act == waitFor && a.Code == wire.Busy {
+	if act == waitFor && resp.Code == wire.Busy {
 		// The node's own wish, spread so that those it turned away do not come back together.
-		asked := min(time.Duration(min(a.Arg, 60_000))*time.Millisecond, maxBusyPause)
+		asked := min(time.Duration(min(resp.Arg, 60_000))*time.Millisecond, maxBusyPause)
 		d = max(d, asked+time.Duration(rand.Int64N(int64(asked/2)+1)))
 	}
 	return d

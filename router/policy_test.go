@@ -13,98 +13,98 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// script is a Sender that plays a list: a wire.Answer, an error, or silent{}. The last one repeats.
+// script is a Sender that plays a list: a wire.Response, an error, or silent{}. The last one repeats.
 type script struct {
-	answers []any
-	to      []base.StoreID
-	at      []time.Time
-	ops     []wire.Op
+	responses []any
+	to        []base.StoreID
+	at        []time.Time
+	ops       []wire.Op
 }
 
 type silent struct{}
 
-func (s *script) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *script) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	s.to, s.at, s.ops = append(s.to, to), append(s.at, time.Now()), append(s.ops, *op)
-	switch a := s.answers[0].(type) {
-	case wire.Answer:
-		done(a, nil)
+	switch resp := s.responses[0].(type) {
+	case wire.Response:
+		done(resp, nil)
 	case error:
-		done(wire.Answer{}, a)
+		done(wire.Response{}, resp)
 	case silent:
 	}
-	if len(s.answers) > 1 {
-		s.answers = s.answers[1:]
+	if len(s.responses) > 1 {
+		s.responses = s.responses[1:]
 	}
 }
 
 func (s *script) gap(i int) time.Duration { return s.at[i+1].Sub(s.at[i]) }
 
 var (
-	aOK        = wire.Answer{Code: wire.OK, Arg: 9}
-	aLost      = wire.Answer{Code: wire.NotLeader}
+	aOK        = wire.Response{Code: wire.OK, Arg: 9}
+	aLost      = wire.Response{Code: wire.NotLeader}
 	errNotSent = fmt.Errorf("dial: %w", ErrNotSent)
 	errBroke   = errors.New("the stream broke")
 	errFull    = fmt.Errorf("%w: %w", ErrQueueFull, ErrNotSent)
 	get        = wire.Op{Code: wire.OpGet, Key: key(1)}
 	put        = wire.Op{Code: wire.OpPut, Key: key(1), Value: []byte("v")}
-	mismatch   = func(ds ...*base.Descriptor) wire.Answer {
-		return wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, ds...)}
+	mismatch   = func(ds ...*base.Descriptor) wire.Response {
+		return wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, ds...)}
 	}
 )
 
-func play(t *testing.T, op wire.Op, answers ...any) (*script, *world, wire.Answer, error) {
+func play(t *testing.T, op wire.Op, responses ...any) (*script, *world, wire.Response, error) {
 	t.Helper()
-	w, s := newWorld(0), &script{answers: answers}
+	w, s := newWorld(0), &script{responses: responses}
 	r := New(Config{Directory: w, Sender: s})
-	a, err := r.Do(context.Background(), op)
-	return s, w, a, err
+	resp, err := r.Do(context.Background(), op)
+	return s, w, resp, err
 }
 
 func TestOutcomesOfAttempts(t *testing.T) {
 	for _, tc := range []struct {
-		name    string
-		op      wire.Op
-		answers []any
-		want    error // nil: success
-		tries   int   // 0: until the deadline
+		name      string
+		op        wire.Op
+		responses []any
+		want      error // nil: success
+		attempts  int   // 0: until the deadline
 	}{
 		{"success", put, []any{aOK}, nil, 1},
-		{"absent key is a result", get, []any{wire.Answer{Code: wire.NotFound}}, nil, 1},
-		{"failed condition is a result", put, []any{wire.Answer{Code: wire.ConditionFailed}}, nil, 1},
-		{"hint is followed", put, []any{wire.Answer{Code: wire.NotLeader, Arg: 3}, aOK}, nil, 2},
+		{"absent key is a result", get, []any{wire.Response{Code: wire.NotFound}}, nil, 1},
+		{"failed condition is a result", put, []any{wire.Response{Code: wire.ConditionFailed}}, nil, 1},
+		{"hint is followed", put, []any{wire.Response{Code: wire.NotLeader, Arg: 3}, aOK}, nil, 2},
 		{"no hint: next replica", put, []any{aLost, aLost, aOK}, nil, 3},
-		{"denied: never again", put, []any{wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte("no")}}, ErrDenied, 1},
-		{"misrouted, in any words", put, []any{wire.Answer{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: []byte("no")}, aOK}, nil, 2},
-		{"shard moved away", put, []any{wire.Answer{Code: wire.ShardNotFound}, aOK}, nil, 2},
-		{"busy", put, []any{wire.Answer{Code: wire.Busy, Arg: 20}, aOK}, nil, 2},
-		{"node shuts down", put, []any{wire.Answer{Code: wire.Unavailable}, aOK}, nil, 2},
-		{"never proposed", put, []any{wire.Answer{Code: wire.TimedOut}, aOK}, nil, 2},
-		{"faulted replica", get, []any{wire.Answer{Code: wire.Failed}, aOK}, nil, 2},
+		{"denied: never again", put, []any{wire.Response{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte("no")}}, ErrDenied, 1},
+		{"misrouted, in any words", put, []any{wire.Response{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: []byte("no")}, aOK}, nil, 2},
+		{"shard moved away", put, []any{wire.Response{Code: wire.ShardNotFound}, aOK}, nil, 2},
+		{"busy", put, []any{wire.Response{Code: wire.Busy, Arg: 20}, aOK}, nil, 2},
+		{"node shuts down", put, []any{wire.Response{Code: wire.Unavailable}, aOK}, nil, 2},
+		{"never proposed", put, []any{wire.Response{Code: wire.TimedOut}, aOK}, nil, 2},
+		{"faulted replica", get, []any{wire.Response{Code: wire.Failed}, aOK}, nil, 2},
 		{"write not sent", put, []any{errNotSent, aOK}, nil, 2},
 		{"queue full", put, []any{errFull, errFull, aOK}, nil, 3},
 		{"write broken off", put, []any{errBroke, aOK}, ErrAmbiguous, 1},
-		{"write of unknown outcome", put, []any{wire.Answer{Code: wire.Ambiguous}, aOK}, ErrAmbiguous, 1},
+		{"write of unknown outcome", put, []any{wire.Response{Code: wire.Ambiguous}, aOK}, ErrAmbiguous, 1},
 		{"write without an answer", put, []any{silent{}, aOK}, ErrAmbiguous, 1},
-		{"unknown code on a write", put, []any{wire.Answer{Code: 200}, aOK}, ErrAmbiguous, 1},
+		{"unknown code on a write", put, []any{wire.Response{Code: 200}, aOK}, ErrAmbiguous, 1},
 		{"write not sent, then broken off", put, []any{errNotSent, errBroke, aOK}, ErrAmbiguous, 2},
 		{"read broken off", get, []any{errBroke, aOK}, nil, 2},
-		{"read of unknown outcome", get, []any{wire.Answer{Code: wire.Ambiguous}, aOK}, nil, 2},
+		{"read of unknown outcome", get, []any{wire.Response{Code: wire.Ambiguous}, aOK}, nil, 2},
 		{"read without an answer", get, []any{silent{}, silent{}, aOK}, nil, 3},
-		{"invalid", put, []any{wire.Answer{Code: wire.Invalid, Payload: []byte("no")}, aOK}, ErrInvalid, 1},
+		{"invalid", put, []any{wire.Response{Code: wire.Invalid, Payload: []byte("no")}, aOK}, ErrInvalid, 1},
 		{"closed", put, []any{fmt.Errorf("%w: %w", ErrClosed, ErrNotSent), aOK}, ErrClosed, 1},
-		{"never a leader", put, []any{wire.Answer{Code: wire.NotLeader}}, ErrUnavailable, 0},
+		{"never a leader", put, []any{wire.Response{Code: wire.NotLeader}}, ErrUnavailable, 0},
 		{"never reachable", put, []any{errNotSent}, ErrUnavailable, 0},
-		{"always busy", put, []any{wire.Answer{Code: wire.Busy}}, ErrOverloaded, 0},
-		{"disk short of space", put, []any{wire.Answer{Code: wire.DiskFull}, aOK}, nil, 2},
-		{"disk always short of space", put, []any{wire.Answer{Code: wire.DiskFull}}, ErrDiskFull, 0},
-		{"no quorum with space", put, []any{wire.Answer{Code: wire.DiskFull, Arg: wire.DiskFullForGood}, aOK}, ErrDiskFull, 1},
+		{"always busy", put, []any{wire.Response{Code: wire.Busy}}, ErrOverloaded, 0},
+		{"disk short of space", put, []any{wire.Response{Code: wire.DiskFull}, aOK}, nil, 2},
+		{"disk always short of space", put, []any{wire.Response{Code: wire.DiskFull}}, ErrDiskFull, 0},
+		{"no quorum with space", put, []any{wire.Response{Code: wire.DiskFull, Arg: wire.DiskFullForGood}, aOK}, ErrDiskFull, 1},
 		{"always full", get, []any{errFull}, ErrOverloaded, 0},
 		{"hung node", get, []any{silent{}}, ErrUnavailable, 0},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				start := time.Now()
-				s, _, _, err := play(t, tc.op, tc.answers...)
+				s, _, _, err := play(t, tc.op, tc.responses...)
 				if !errors.Is(err, tc.want) || (tc.want == nil) != (err == nil) {
 					t.Fatalf("error %v, want %v", err, tc.want)
 				}
@@ -113,10 +113,10 @@ func TestOutcomesOfAttempts(t *testing.T) {
 						t.Errorf("%v matches %v too", err, other)
 					}
 				}
-				if tc.tries != 0 && len(s.ops) != tc.tries {
-					t.Errorf("%d attempts, want %d", len(s.ops), tc.tries)
+				if tc.attempts != 0 && len(s.ops) != tc.attempts {
+					t.Errorf("%d attempts, want %d", len(s.ops), tc.attempts)
 				}
-				if tc.tries == 0 {
+				if tc.attempts == 0 {
 					if took := time.Since(start); took < 9*time.Second || took > 10*time.Second+time.Millisecond {
 						t.Errorf("gave up after %s, want about the default of 10 s", took)
 					}
@@ -135,7 +135,7 @@ func TestOutcomesOfAttempts(t *testing.T) {
 
 func TestFirstRepairIsTriedAtOnceAndTheRestBacksOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		notLeader := wire.Answer{Code: wire.NotLeader}
+		notLeader := wire.Response{Code: wire.NotLeader}
 		s, _, _, err := play(t, put, notLeader, notLeader, notLeader, notLeader, notLeader, notLeader, notLeader, aOK)
 		if err != nil {
 			t.Fatal(err)
@@ -155,7 +155,7 @@ func TestFirstRepairIsTriedAtOnceAndTheRestBacksOff(t *testing.T) {
 
 func TestBusyIsNeverAskedAgainBeforeItsWish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, w, _, err := play(t, put, wire.Answer{Code: wire.Busy, Arg: 100}, wire.Answer{Code: wire.Busy, Arg: 1 << 60}, aOK)
+		s, w, _, err := play(t, put, wire.Response{Code: wire.Busy, Arg: 100}, wire.Response{Code: wire.Busy, Arg: 1 << 60}, aOK)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -171,9 +171,9 @@ func TestBusyIsNeverAskedAgainBeforeItsWish(t *testing.T) {
 	})
 }
 
-func TestHintsAndDescriptorsAreTakenFromAnswers(t *testing.T) {
+func TestHintsAndDescriptorsAreTakenFromResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, w, _, err := play(t, put, wire.Answer{Code: wire.NotLeader, Arg: 3}, aOK)
+		s, w, _, err := play(t, put, wire.Response{Code: wire.NotLeader, Arg: 3}, aOK)
 		if err != nil || s.to[1] != 3 || w.lookups != 1 {
 			t.Errorf("asked %v with %d look-ups: %v", s.to, w.lookups, err)
 		}
@@ -215,7 +215,7 @@ func TestReadMovesOnFromAHungNodeAndAWriteDoesNot(t *testing.T) {
 
 func TestASearchForALeaderAsksAHungNodeLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &script{answers: []any{aOK, silent{}, aOK, aLost}}
+		s := &script{responses: []any{aOK, silent{}, aOK, aLost}}
 		r := New(Config{Directory: newWorld(0, 5), Sender: s})
 		other := wire.Op{Code: wire.OpGet, Key: key(6)}
 		_, err := r.Do(t.Context(), other)
@@ -236,15 +236,15 @@ func TestASearchForALeaderAsksAHungNodeLate(t *testing.T) {
 func TestContextEndsAnOperation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, tc := range []struct {
-			op     wire.Op
-			answer any
-			want   error
+			op       wire.Op
+			response any
+			want     error
 		}{
 			{put, silent{}, ErrAmbiguous},
 			{get, silent{}, ErrUnavailable},
-			{put, wire.Answer{Code: wire.NotLeader}, ErrUnavailable},
+			{put, wire.Response{Code: wire.NotLeader}, ErrUnavailable},
 		} {
-			r := New(Config{Directory: newWorld(0), Sender: &script{answers: []any{tc.answer}}})
+			r := New(Config{Directory: newWorld(0), Sender: &script{responses: []any{tc.response}}})
 			ctx, cancel := context.WithCancel(context.Background())
 			time.AfterFunc(300*time.Millisecond, cancel)
 			start := time.Now()
@@ -252,7 +252,7 @@ func TestContextEndsAnOperation(t *testing.T) {
 			if !errors.Is(err, tc.want) || !errors.Is(err, context.Canceled) || time.Since(start) != 300*time.Millisecond {
 				t.Errorf("after %s: %v, want %v", time.Since(start), err, tc.want)
 			}
-			s := &script{answers: []any{aOK}}
+			s := &script{responses: []any{aOK}}
 			r = New(Config{Directory: newWorld(0), Sender: s})
 			if _, err = r.Do(ctx, tc.op); !errors.Is(err, ErrUnavailable) || len(s.ops) != 0 {
 				t.Errorf("context ended before: %v after %d attempts", err, len(s.ops))
@@ -264,8 +264,8 @@ func TestContextEndsAnOperation(t *testing.T) {
 // takeBack is a Sender whose operations never leave, and that can take them back.
 type takeBack struct{ cancelled int }
 
-func (*takeBack) Send(context.Context, base.StoreID, *wire.Op, func(wire.Answer, error)) {}
-func (s *takeBack) Cancel(base.StoreID, uint64) bool                                     { s.cancelled++; return true }
+func (*takeBack) Send(context.Context, base.StoreID, *wire.Op, func(wire.Response, error)) {}
+func (s *takeBack) Cancel(base.StoreID, uint64) bool                                       { s.cancelled++; return true }
 
 func TestWriteThatNeverLeftTheQueueIsNotAmbiguous(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -322,7 +322,7 @@ func TestBatchOverTwoShardsIsRefusedWithoutBeingSent(t *testing.T) {
 func TestKnownRoutesGoOnWithoutTheDirectory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(0)
-		s := &script{answers: []any{aOK}}
+		s := &script{responses: []any{aOK}}
 		dead := false
 		dir := directoryFunc(func(ctx context.Context, k []byte, rev bool) ([]Route, error) {
 			if dead {
@@ -335,7 +335,7 @@ func TestKnownRoutesGoOnWithoutTheDirectory(t *testing.T) {
 			t.Fatal(err)
 		}
 		dead = true
-		s.answers = []any{wire.Answer{Code: wire.ShardNotFound}, aOK}
+		s.responses = []any{wire.Response{Code: wire.ShardNotFound}, aOK}
 		if _, err := r.Do(context.Background(), put); err != nil {
 			t.Fatalf("known route: %v", err)
 		}
@@ -363,7 +363,7 @@ func TestDirectoryMayReadSystemKeysThroughTheRouterThatAsks(t *testing.T) {
 			return w.Lookup(ctx, k, rev)
 		})
 		for _, reverse := range []bool{false, true} {
-			s := &script{answers: []any{wire.Answer{}}}
+			s := &script{responses: []any{wire.Response{}}}
 			r = New(Config{Directory: dir, Sender: s})
 			for _, err := range r.Scan(context.Background(), base.UserStart(), base.UserEnd(), ScanOptions{Reverse: reverse}) {
 				if err != nil {

@@ -16,7 +16,7 @@ import (
 // Responding probes the shards of some spans, and returns the spans without those shards that take much longer than the others. It fails
 // with an *Error, or with the error of ctx.
 func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, error) {
-	responding, _, err := r.probeShards(ctx, spans, wire.ProbeOp(false), silenceGrace, func(*wire.Answer) {})
+	responding, _, err := r.probeShards(ctx, spans, wire.ProbeOp(false), silenceGrace, func(*wire.Response) {})
 	return responding, err
 }
 
@@ -25,7 +25,7 @@ var errSilence = errors.New("no further shard responds")
 // probeShards probes the shards of some spans, and calls found with one response at a time. It gives the others up when none has
 // responded for a while.
 func (r *Router) probeShards(
-	ctx context.Context, spans wire.Spans, op wire.Op, grace time.Duration, found func(*wire.Answer),
+	ctx context.Context, spans wire.Spans, op wire.Op, grace time.Duration, found func(*wire.Response),
 ) (responding, silent wire.Spans, err error) {
 	var pieces []wire.Span
 	for rt, err := range r.piecesOf(ctx, spans) {
@@ -57,7 +57,7 @@ func (r *Router) probeShards(
 			silent = append(silent, rest)
 			return rest.End
 		}
-		found(&req.answer)
+		found(&req.response)
 		responding = append(responding, wire.Span{Start: rest.Start, End: req.call.op.Value})
 		slowest = max(slowest, time.Since(req.start))
 		silence.Reset(grace + 2*slowest)

@@ -37,7 +37,7 @@ func (r *Router) KeepReader(nodes []base.StoreID, renewal wire.Renewal) {
 			return !listed
 		})
 	}
-	r.sendRenewal(nodes, renewal, func(wire.Answer, error) {})
+	r.sendRenewal(nodes, renewal, func(wire.Response, error) {})
 }
 
 // keepers returns the nodes that keep a reader of the given ones. In a small cluster these are all, because a shard may move there.
@@ -48,7 +48,7 @@ func (r *Router) keepers(nodes []base.StoreID) []base.StoreID {
 	return nodes
 }
 
-func (r *Router) sendRenewal(nodes []base.StoreID, renewal wire.Renewal, done func(wire.Answer, error)) {
+func (r *Router) sendRenewal(nodes []base.StoreID, renewal wire.Renewal, done func(wire.Response, error)) {
 	op := renewal.Op()
 	for _, node := range nodes {
 		r.askTime(context.Background(), node, op, done)
@@ -107,7 +107,7 @@ func (k *renewer) send() {
 		k.r.named.Store(k, nil)
 	}
 	k.mu.last.Version = version
-	k.r.sendRenewal(k.r.keepers(k.nodes), k.mu.last, func(_ wire.Answer, err error) {
+	k.r.sendRenewal(k.r.keepers(k.nodes), k.mu.last, func(_ wire.Response, err error) {
 		if errors.Is(err, ErrClosed) {
 			k.abandon()
 		}
@@ -123,14 +123,14 @@ func (k *renewer) endLocked() {
 	nodes := k.r.keepers(k.nodes)
 	var pending atomic.Int64
 	pending.Store(int64(len(nodes)) + 1)
-	done := func(wire.Answer, error) {
+	done := func(wire.Response, error) {
 		if pending.Add(-1) == 0 {
 			k.r.named.Delete(k)
 			close(k.ended)
 		}
 	}
 	k.r.sendRenewal(nodes, k.mu.last, done)
-	done(wire.Answer{}, nil)
+	done(wire.Response{}, nil)
 }
 
 // EndReaders ends all readers, and waits briefly until the nodes know. Call it before the Sender is closed, or the nodes keep the
@@ -163,14 +163,14 @@ func (k *renewer) stop() {
 }
 
 // historyLost returns the error for the response to a read whose rows no node has.
-func historyLost(a *wire.Answer) error {
-	return fmt.Errorf("%w: %s", ErrHistoryLost, wire.LossOf(a).Text())
+func historyLost(resp *wire.Response) error {
+	return fmt.Errorf("%w: %s", ErrHistoryLost, wire.LossOf(resp).Text())
 }
 
 // askFormerReplicas is called when no replica has the rows of a version. If one has received the shard since, the node that has
 // given it up may have them. It puts their result into a, or else the most telling cause.
-func (r *Router) askFormerReplicas(ctx context.Context, req *request, a *wire.Answer) {
-	a.Arg = uint64(req.loss)
+func (r *Router) askFormerReplicas(ctx context.Context, req *request, resp *wire.Response) {
+	resp.Arg = uint64(req.loss)
 	if !req.moved {
 		return
 	}
@@ -181,7 +181,7 @@ func (r *Router) askFormerReplicas(ctx context.Context, req *request, a *wire.An
 	for _, node := range nodes {
 		op := req.call.op
 		op.Shard, op.Version = 0, 0
-		r.cfg.Sender.Send(ctx, node, &op, func(a wire.Answer, err error) { responses <- outcome{a, err} })
+		r.cfg.Sender.Send(ctx, node, &op, func(resp wire.Response, err error) { responses <- outcome{resp, err} })
 	}
 	for range nodes {
 		select {
@@ -189,11 +189,11 @@ func (r *Router) askFormerReplicas(ctx context.Context, req *request, a *wire.An
 			return
 		case res := <-responses:
 			switch {
-			case res.err != nil || !res.answer.Code.IsResult():
-			case res.answer.Code == wire.ConditionFailed:
-				a.Arg = uint64(max(wire.LossOf(a), wire.LossOf(&res.answer)))
+			case res.err != nil || !res.response.Code.IsResult():
+			case res.response.Code == wire.ConditionFailed:
+				resp.Arg = uint64(max(wire.LossOf(resp), wire.LossOf(&res.response)))
 			default:
-				*a = res.answer
+				*resp = res.response
 				return
 			}
 		}

@@ -14,10 +14,10 @@ import (
 
 // Read is what a transaction has seen of one key, or of a range within one shard.
 type Read struct {
-	Key, End []byte // no End: the key alone
-	Rows     uint32 // of a range
-	Version  uint64 // of the key, 0 if it is absent; of a range the highest of its rows
-	Stamps   wire.Stamps
+	Key, End   []byte // no End: the key alone
+	Rows       uint32 // of a range
+	Version    uint64 // of the key, 0 if it is absent; of a range the highest of its rows
+	Timestamps wire.Timestamps
 
 	lag   wire.Lag
 	node  uint32
@@ -29,7 +29,7 @@ func (rd *Read) changed() uint64 {
 	if rd.End == nil && rd.Version != 0 {
 		return rd.Version
 	}
-	return max(rd.Version, rd.Stamps.Removed)
+	return max(rd.Version, rd.Timestamps.Removed)
 }
 
 // Condition returns the step of a batch that holds if the read would have the same result.
@@ -46,12 +46,12 @@ type ReadSet []Read
 // expiryGuard returns a read of the row of a page that expires first. The condition on a page counts rows until they are removed,
 // but the condition on a key fails as soon as its row is due. A stamp that no real read has marks it, also within a read token.
 func expiryGuard(row *wire.Row) Read {
-	return Read{Key: bytes.Clone(row.Key), Version: row.Version, Stamps: wire.Stamps{Before: math.MaxUint64}}
+	return Read{Key: bytes.Clone(row.Key), Version: row.Version, Timestamps: wire.Timestamps{Before: math.MaxUint64}}
 }
 
 // WithoutGuards returns the reads without the expiry guards of scans, which only a commit needs.
 func (rs ReadSet) WithoutGuards() ReadSet {
-	return slices.DeleteFunc(slices.Clone(rs), func(rd Read) bool { return rd.End == nil && rd.Stamps.Before == math.MaxUint64 })
+	return slices.DeleteFunc(slices.Clone(rs), func(rd Read) bool { return rd.End == nil && rd.Timestamps.Before == math.MaxUint64 })
 }
 
 // Conditions appends the encoded conditions of all reads to buf.
@@ -65,30 +65,30 @@ func (rs ReadSet) Conditions(buf []byte) []byte {
 
 // GetTracked reads keys at their leaders, as DoMany does, and adds the reads to rs, which keeps the keys. The error is
 // that of the first key that could not be read. The answers end with their expiries.
-func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]wire.Answer, error) {
+func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]wire.Response, error) {
 	return r.getTracked(ctx, keys, when{}, rs)
 }
 
-func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *ReadSet) ([]wire.Answer, error) {
+func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *ReadSet) ([]wire.Response, error) {
 	ops := make([]wire.Op, len(keys))
 	for i, k := range keys {
-		ops[i] = wire.Op{Code: wire.OpGet, Flags: wire.FlagStamps | wire.FlagExpiry, Key: k}
+		ops[i] = wire.Op{Code: wire.OpGet, Flags: wire.FlagTimestamps | wire.FlagExpiry, Key: k}
 		w.set(&ops[i])
 	}
-	answers, errs := r.DoMany(ctx, ops)
+	responses, errs := r.DoMany(ctx, ops)
 	*rs = slices.Grow(*rs, len(keys))
-	for i := range answers {
-		a := &answers[i]
+	for i := range responses {
+		resp := &responses[i]
 		if errs[i] != nil {
 			return nil, errs[i]
-		} else if a.Code == wire.ConditionFailed {
-			return nil, historyLost(a)
+		} else if resp.Code == wire.ConditionFailed {
+			return nil, historyLost(resp)
 		}
-		stamps := a.CutStamps()
-		w.hideExpired(a, true)
-		*rs = append(*rs, Read{Key: keys[i], Version: a.Arg, Stamps: stamps, lag: a.Lag, node: a.Node, flags: a.Flags})
+		timestamps := resp.CutTimestamps()
+		w.hideExpired(resp, true)
+		*rs = append(*rs, Read{Key: keys[i], Version: resp.Arg, Timestamps: timestamps, lag: resp.Lag, node: resp.Node, flags: resp.Flags})
 	}
-	return answers, nil
+	return responses, nil
 }
 
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
@@ -175,7 +175,7 @@ func (r *Router) scanTracked(
 // fetchTracked is fetch for a page with stamps and an expiry guard. It also returns the read of the whole page.
 func (c *cursor) fetchTracked(ctx context.Context) (p page, rd Read, err error) {
 	asked := wire.Span{Start: c.lo, End: c.hi}
-	c.stamps, c.tracked = true, true
+	c.timestamps, c.tracked = true, true
 	if p, err = c.fetch(ctx); err != nil {
 		return p, rd, err
 	}
@@ -210,7 +210,7 @@ func (p *page) read(span wire.Span, n int, reverse bool) (rd, guard Read) {
 	} else if n > 0 {
 		span, _ = span.Within(span.Start, successor(last.Key))
 	}
-	rd.Key, rd.End, rd.Stamps = bytes.Clone(span.Start), bytes.Clone(span.End), p.stamps
+	rd.Key, rd.End, rd.Timestamps = bytes.Clone(span.Start), bytes.Clone(span.End), p.timestamps
 	rd.lag, rd.node, rd.flags = p.lag, p.node, p.flags
 	return rd, expiryGuard(&firstDue)
 }
@@ -272,7 +272,7 @@ func (r *Router) readAgain(ctx context.Context, rs ReadSet, w when, known uint64
 		return false, errStandby(again)
 	}
 	for i, rd := range points {
-		if again[i].Version != rd.Version || rd.Version == 0 && again[i].Stamps.Removed > max(known, rd.Stamps.Before) {
+		if again[i].Version != rd.Version || rd.Version == 0 && again[i].Timestamps.Removed > max(known, rd.Timestamps.Before) {
 			return false, nil
 		}
 	}
@@ -287,7 +287,7 @@ func (r *Router) readAgain(ctx context.Context, rs ReadSet, w when, known uint64
 			if w.mode == wire.Present && isStandby(part.flags) {
 				return false, errStandby{part}
 			}
-			if err != nil || part.Version > rd.Version || part.Stamps.Removed > max(known, rd.Stamps.Before) {
+			if err != nil || part.Version > rd.Version || part.Timestamps.Removed > max(known, rd.Timestamps.Before) {
 				return false, err
 			}
 			rows, last = rows+part.Rows, p.last

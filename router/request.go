@@ -14,26 +14,26 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// errNoAnswer ends an attempt whose answer did not come in time.
-var errNoAnswer = errors.New("no response in time")
+// errNoResponse ends an attempt whose answer did not come in time.
+var errNoResponse = errors.New("no response in time")
 
 // call is the part of an attempt that a Sender holds on to: pooled, unless an answer may still come after its end.
 type call struct {
 	op    wire.Op
 	ch    chan outcome // capacity 1: done never blocks
-	done  func(wire.Answer, error)
+	done  func(wire.Response, error)
 	timer *time.Timer
 }
 
 type outcome struct {
-	answer wire.Answer
-	err    error
+	response wire.Response
+	err      error
 }
 
 func newCall() any {
 	c := &call{ch: make(chan outcome, 1), timer: time.NewTimer(time.Hour)}
 	c.timer.Stop()
-	c.done = func(a wire.Answer, err error) { c.ch <- outcome{a, err} }
+	c.done = func(resp wire.Response, err error) { c.ch <- outcome{resp, err} }
 	return c
 }
 
@@ -72,10 +72,10 @@ type request struct {
 	span     trace.Span // of this attempt, or nil
 	untraced bool       // see maxTracedOfMany
 
-	over   bool
-	answer wire.Answer
-	err    error
-	delay  time.Duration // before the next attempt
+	over     bool
+	response wire.Response
+	err      error
+	delay    time.Duration // before the next attempt
 }
 
 // prepare sets req up for an operation. It fails, without I/O, on one that is invalid.
@@ -115,7 +115,7 @@ func (r *Router) release(req *request) {
 		e.Unresolved = unresolved
 	}
 	if unresolved != nil {
-		req.slots.park(req.call.op.Session)
+		req.slots.quarantine(req.call.op.Session)
 	} else if req.slots != nil {
 		req.slots.giveBack(req.call.op.Session)
 	}
@@ -208,7 +208,7 @@ func (r *Router) await(ctx context.Context, req *request) {
 	}
 	req.call.timer.Reset(time.Until(req.until))
 	defer req.call.timer.Stop()
-	why := errNoAnswer
+	why := errNoResponse
 	select {
 	case req.out = <-req.call.ch:
 		return
@@ -234,31 +234,31 @@ func (r *Router) await(ctx context.Context, req *request) {
 
 // handleOutcome turns the outcome into what follows. This and pacer are the only places that retry anything.
 func (r *Router) handleOutcome(ctx context.Context, req *request) {
-	a, err := &req.out.answer, req.out.err
+	resp, err := &req.out.response, req.out.err
 	if errors.Is(err, ErrCrossShard) {
 		req.fail(ErrCrossShard, err)
 		return
 	}
-	if err == nil && !a.Code.IsResult() && r.handleSession(req, a) {
+	if err == nil && !resp.Code.IsResult() && r.handleSession(req, resp) {
 		return
 	}
 	write := req.call.op.Code.IsWrite()
-	act := decide(write, a, err)
+	act := decide(write, resp, err)
 	if err == nil {
 		req.failures = 0
 	} else {
 		req.failures++
 		r.noteSilence(req)
 	}
-	if act == accept && req.clip && req.call.op.Code == wire.OpScan && a.Version != 0 && a.Version != req.call.op.Version {
+	if act == accept && req.clip && req.call.op.Code == wire.OpScan && resp.Version != 0 && resp.Version != req.call.op.Version {
 		act = search // the page was cut from another range than the one we would resume after
 	}
-	if act == accept && a.Code == wire.ConditionFailed && req.call.op.Past.IsVersioned() {
-		req.loss, req.moved = max(req.loss, wire.LossOf(a)), req.moved || wire.LossOf(a) == wire.LossMoved
+	if act == accept && resp.Code == wire.ConditionFailed && req.call.op.Past.IsVersioned() {
+		req.loss, req.moved = max(req.loss, wire.LossOf(resp)), req.moved || wire.LossOf(resp) == wire.LossMoved
 		if req.askOthersForHistory() {
 			return
 		}
-		r.askFormerReplicas(ctx, req, a)
+		r.askFormerReplicas(ctx, req, resp)
 	}
 	if act == accept {
 		if r.hung.Load() == uint64(req.store) && !r.shunned.has(req.store) {
@@ -270,17 +270,17 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		if req.call.op.AnyReplica() {
 			r.metrics.servedBy(req)
 		}
-		if op := &req.call.op; op.Past != wire.Present || op.Opens || op.Code == wire.OpReplay || (!write && op.Flags&wire.FlagStamps != 0) {
-			a.Node = uint32(req.store)
+		if op := &req.call.op; op.Past != wire.Present || op.Opens || op.Code == wire.OpReplay || (!write && op.Flags&wire.FlagTimestamps != 0) {
+			resp.Node = uint32(req.store)
 		}
-		if a.Code == wire.OK && req.call.op.Code.GetsSession() { // the writes of users, whose results have their versions
-			r.Observe(wire.Seen{Version: a.Arg, Issuer: uint32(req.store)})
+		if resp.Code == wire.OK && req.call.op.Code.GetsSession() { // the writes of users, whose results have their versions
+			r.Observe(wire.Seen{Version: resp.Arg, Issuer: uint32(req.store)})
 		}
-		req.over, req.answer = true, *a
+		req.over, req.response = true, *resp
 		return
 	}
 	if err == nil {
-		err = reasonOf(a)
+		err = reasonOf(resp)
 	}
 	if write && !req.ends.IsZero() && time.Until(req.ends) < r.cfg.ReadTimeout/4 {
 		req.slow++
@@ -316,15 +316,15 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		}
 		req.slow++
 	}
-	r.learn(req, act, a)
-	r.metrics.retries.WithLabelValues(label(a, req.out.err)).Inc()
-	req.delay = req.pacer.next(act, a, &r.cfg)
+	r.learn(req, act, resp)
+	r.metrics.retries.WithLabelValues(label(resp, req.out.err)).Inc()
+	req.delay = req.pacer.next(act, resp, &r.cfg)
 	if ctx.Err() == nil && r.timeFor(req) {
 		req.said = err
 		return
 	}
 	// A context ends a moment after its deadline.
-	late := ctx.Err() != nil || !time.Now().Before(req.deadline) || errors.Is(err, errNoAnswer)
+	late := ctx.Err() != nil || !time.Now().Before(req.deadline) || errors.Is(err, errNoResponse)
 	if late && req.out.err != nil && req.said != nil && (overloaded(req.said) || !errors.Is(err, ErrOverloaded)) {
 		err = req.said // the last attempt was cut short: what the one before heard says more
 	}
@@ -361,18 +361,18 @@ func endedBy(ctx context.Context, err error) error {
 }
 
 // learn repairs the cache, or the choice of replica, from what came back.
-func (r *Router) learn(req *request, act action, a *wire.Answer) {
+func (r *Router) learn(req *request, act action, resp *wire.Response) {
 	e := req.entry
 	if e != nil && req.near() {
 		if !req.until.IsZero() { // it was sent
-			r.learnNear(req, act, a)
+			r.learnNear(req, act, resp)
 		}
 		return
 	}
 	switch act {
 	case follow:
 		req.avoid = req.store
-		if lead := base.StoreID(a.Arg); lead != 0 && lead != req.store {
+		if lead := base.StoreID(resp.Arg); lead != 0 && lead != req.store {
 			e.leader.Store(uint64(lead))
 			if !listed(e.desc, lead) {
 				req.lookup = req.attempts > 1 // a member that we have not heard of: our descriptor is old
@@ -381,7 +381,7 @@ func (r *Router) learn(req *request, act action, a *wire.Answer) {
 		}
 		e.forget(req.store)
 	case repair:
-		r.insertAll(req.store, a)
+		r.insertAll(req.store, resp)
 		req.lookup = r.cached(req) == e // nothing new for our key: the node may be behind, or the range merged away
 	case search:
 		req.avoid, req.lookup = req.store, true
@@ -397,8 +397,8 @@ func (r *Router) learn(req *request, act action, a *wire.Answer) {
 }
 
 // insertAll takes the descriptors of an EpochMismatch into the cache.
-func (r *Router) insertAll(from base.StoreID, a *wire.Answer) {
-	ds, err := wire.DecodeDescriptors(a.Payload)
+func (r *Router) insertAll(from base.StoreID, resp *wire.Response) {
+	ds, err := wire.DecodeDescriptors(resp.Payload)
 	if err != nil {
 		r.log.Warn("node sent corrupt descriptors", "store", from.String(), "err", err)
 	}
@@ -411,7 +411,7 @@ func (r *Router) insertAll(from base.StoreID, a *wire.Answer) {
 // would cost another operation its time.
 func (r *Router) noteSilence(req *request) {
 	allowed := time.Duration(req.call.op.Timeout) * time.Millisecond
-	timedOut := errors.Is(req.out.err, errNoAnswer) || errors.Is(req.out.err, context.DeadlineExceeded)
+	timedOut := errors.Is(req.out.err, errNoResponse) || errors.Is(req.out.err, context.DeadlineExceeded)
 	if !timedOut || req.ends.IsZero() || time.Now().Before(req.ends) || allowed < r.cfg.ReadTimeout/4 {
 		return
 	}

@@ -40,16 +40,16 @@ func (req *request) unresolved(cluster func() base.ClusterID) *Unresolved {
 // Resolve settles a write, and never applies it. If applied is true, a is the answer of the write. Otherwise the write has not
 // happened and never will. A DeleteRange counts as applied only if it has reached its last shard. Resolve may be repeated, and
 // any Router of the same cluster can call it. Every error is an *Error that matches ErrAmbiguous.
-func (r *Router) Resolve(ctx context.Context, w *Unresolved) (a wire.Answer, applied bool, err error) {
+func (r *Router) Resolve(ctx context.Context, w *Unresolved) (resp wire.Response, applied bool, err error) {
 	if r.cfg.Cluster == nil || r.cfg.Cluster() != w.cluster {
-		return a, false, &Error{Op: wire.OpBatch, Key: w.anchor, Kind: ErrAmbiguous, Unresolved: w,
+		return resp, false, &Error{Op: wire.OpBatch, Key: w.anchor, Kind: ErrAmbiguous, Unresolved: w,
 			Reason: fmt.Errorf("the write went to cluster %s: resolve it with a client of that cluster", w.cluster)}
 	}
 	for _, other := range w.others {
 		_, _, err := r.Resolve(ctx, other)
 		if e, failed := errors.AsType[*Error](err); failed {
 			e.Unresolved = w
-			return a, false, e
+			return resp, false, e
 		}
 	}
 	// One key never has two rows. Unlike other conditions, this one fails without telling anything about the key.
@@ -63,18 +63,18 @@ func (r *Router) Resolve(ctx context.Context, w *Unresolved) (a wire.Answer, app
 			e.Reason = barrierError{e.Reason}
 		}
 		e.Kind, e.Unresolved = ErrAmbiguous, w
-		return a, false, e
+		return resp, false, e
 	}
-	return req.answer, req.answer.Code == wire.OK && !w.partial, nil
+	return req.response, req.response.Code == wire.OK && !w.partial, nil
 }
 
 // handleBarrier ends a barrier if the answer says that the shard no longer knows the write, and reports whether it did.
-func (req *request) handleBarrier(a *wire.Answer) bool {
+func (req *request) handleBarrier(resp *wire.Response) bool {
 	var why string
 	switch {
-	case a.Code == wire.Expired:
+	case resp.Code == wire.Expired:
 		why = "the shard no longer has the session record of this write"
-	case a.Code == wire.Ambiguous && a.Flags&wire.FlagRecorded != 0:
+	case resp.Code == wire.Ambiguous && resp.Flags&wire.FlagRecorded != 0:
 		why = "so many later writes had an unknown outcome that the client has reused the session of this one"
 	default:
 		return false

@@ -40,13 +40,13 @@ type MemberDirectory interface {
 // returned, and calls done exactly once, from any goroutine; done does not block. An error that wraps ErrNotSent says
 // that no byte has left; after any other error a write may have happened.
 type Sender interface {
-	Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error))
+	Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error))
 }
 
 // ManySender is a Sender that takes several operations for one node at once, so that they share a frame. Each is as
 // with Send; dones[i] belongs to ops[i].
 type ManySender interface {
-	SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Answer, error))
+	SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Response, error))
 }
 
 // Canceler is a Sender that can take an operation back. Cancel reports whether the operation with that request id
@@ -144,9 +144,9 @@ func New(cfg Config) *Router {
 // exactly if the answer's code is OK, NotFound or ConditionFailed; otherwise it is an *Error. A Scan or DeleteRange
 // whose range, or a Batch whose keys, lie in several shards fails with ErrCrossShard: see Scan, DeleteRange and
 // Config.CrossShard. For a Prepare or Settle, Expired and Sealed are results too, and with FlagNoWait a lock.
-func (r *Router) Do(ctx context.Context, op wire.Op) (wire.Answer, error) {
-	a, _, err := r.DoTraced(ctx, op)
-	return a, err
+func (r *Router) Do(ctx context.Context, op wire.Op) (wire.Response, error) {
+	resp, _, err := r.DoTraced(ctx, op)
+	return resp, err
 }
 
 // Trace says how an answer came about that is a result and yet a failure to the caller: NotFound or ConditionFailed.
@@ -158,16 +158,16 @@ type Trace struct {
 }
 
 // DoTraced is Do with a Trace, which is set if the answer's code is NotFound or ConditionFailed.
-func (r *Router) DoTraced(ctx context.Context, op wire.Op) (wire.Answer, Trace, error) {
+func (r *Router) DoTraced(ctx context.Context, op wire.Op) (wire.Response, Trace, error) {
 	var req request
 	r.prepare(ctx, &req, op)
 	r.run(ctx, &req)
 	r.release(&req)
 	var t Trace
-	if req.err == nil && req.answer.Code != wire.OK {
+	if req.err == nil && req.response.Code != wire.OK {
 		t = Trace{Shard: req.entry.desc.Shard, Store: req.store, Attempts: req.attempts, Elapsed: time.Since(req.start)}
 	}
-	return req.answer, t, req.err
+	return req.response, t, req.err
 }
 
 // run repeats attempts until req is over.
@@ -253,9 +253,9 @@ func (r *Router) route(ctx context.Context, req *request) error {
 		spread(req) // if the shard has grown, its leader says so
 		return nil
 	case (op.Code == wire.OpPrepare || op.Code == wire.OpClaim || op.Code == wire.OpFenced) && outside(op, e.desc) != nil:
-		return errStaleCut
+		return errStaleDivision
 	case req.clip && req.exact && (!bytes.Equal(req.lo, e.desc.Start) || !bytes.Equal(req.hi, e.desc.End)):
-		return errStaleCut
+		return errStaleDivision
 	}
 	if req.clip {
 		op.Key, op.Value = req.lo, req.hi
@@ -347,9 +347,9 @@ func isSystem(key []byte, below bool) bool {
 }
 
 // label names an outcome for the retry metric.
-func label(a *wire.Answer, err error) string {
+func label(resp *wire.Response, err error) string {
 	if err != nil {
 		return "transport"
 	}
-	return a.Code.String()
+	return resp.Code.String()
 }

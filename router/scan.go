@@ -120,18 +120,18 @@ func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
 
 // cursor is a scan between two pages: what remains is [lo, hi) and left rows.
 type cursor struct {
-	r         *Router
-	lo, hi    []byte
-	o         ScanOptions
-	left      int
-	pageBytes uint32
-	spin      uint32 // so that one replica serves page after page, where any may
-	stamps    bool   // its pages have them
-	tracked   bool   // its pages keep their expired rows, which the condition on a page counts
-	opens     bool   // it asks for a wire.Opening
-	tentative bool   // see wire.Op.Tentative
-	named     bool   // the whole range of the scan names a keyspace
-	when      when
+	r          *Router
+	lo, hi     []byte
+	o          ScanOptions
+	left       int
+	pageBytes  uint32
+	spin       uint32 // so that one replica serves page after page, where any may
+	timestamps bool   // its pages have them
+	tracked    bool   // its pages keep their expired rows, which the condition on a page counts
+	opens      bool   // it asks for a wire.Opening
+	tentative  bool   // see wire.Op.Tentative
+	named      bool   // the whole range of the scan names a keyspace
+	when       when
 
 	mostAhead     int        // shards
 	shardsPerPage int        // expected, or 0 within a shard
@@ -147,7 +147,7 @@ type page struct {
 	firstExpiry uint64    // of its rows, or 0
 	asked       wire.Span // of the shard
 	opening     wire.Opening
-	stamps      wire.Stamps
+	timestamps  wire.Timestamps
 	lag         wire.Lag
 	flags       uint8
 	node        uint32
@@ -176,8 +176,8 @@ func (c *cursor) fetch(ctx context.Context) (p page, err error) {
 	default:
 		p, err = c.fetchAhead(ctx)
 	}
-	if cut := c.o.Cutoff; err == nil && cut != nil && !p.last && !time.Now().Before(cut.At) {
-		cut.Left, p.last = p.at, true
+	if cutoff := c.o.Cutoff; err == nil && cutoff != nil && !p.last && !time.Now().Before(cutoff.At) {
+		cutoff.Left, p.last = p.at, true
 	}
 	return p, err
 }
@@ -208,8 +208,8 @@ func (c *cursor) ask(ctx context.Context, req *request, pageBytes uint32) {
 		op.Flags |= wire.FlagKeysOnly
 	}
 	op.Restoring, op.Opens, op.Tentative = c.o.Restoring, c.opens, c.tentative
-	if c.stamps {
-		op.Flags |= wire.FlagStamps
+	if c.timestamps {
+		op.Flags |= wire.FlagTimestamps
 	}
 	c.when.set(&op)
 	c.o.ReadMode.Set(&op)
@@ -219,17 +219,17 @@ func (c *cursor) ask(ctx context.Context, req *request, pageBytes uint32) {
 
 // take returns the page of a response, and moves the cursor behind it.
 func (c *cursor) take(req *request) (page, error) {
-	if req.answer.Code == wire.ConditionFailed {
-		return page{}, historyLost(&req.answer)
+	if req.response.Code == wire.ConditionFailed {
+		return page{}, historyLost(&req.response)
 	}
 	lo, hi := req.call.op.Key, req.call.op.Value // what the shard was asked for
 	if c.o.at != nil {
-		if err := c.r.check(c.o.at, lo, hi, req.answer.Lag, req.answer.Flags); err != nil {
+		if err := c.r.check(c.o.at, lo, hi, req.response.Lag, req.response.Flags); err != nil {
 			return page{}, err
 		}
 	}
-	stamps, opening := req.answer.CutTrailer(&req.call.op)
-	found, next := req.answer.Page()
+	timestamps, opening := req.response.CutTrailer(&req.call.op)
+	found, next := req.response.Page()
 	p, lastKey, err := walk(found, c.left)
 	switch {
 	case err != nil:
@@ -237,18 +237,18 @@ func (c *cursor) take(req *request) (page, error) {
 		err = fmt.Errorf("row %.64q outside [%.64q, %.64q)", lastKey, lo, hi)
 	case len(next) > 0 && (bytes.Compare(next, lo) < 0 || bytes.Compare(next, hi) >= 0):
 		err = fmt.Errorf("it ended at %.64q, outside [%.64q, %.64q)", next, lo, hi)
-	case p.n == 0 && len(next) == 0 && req.answer.Flags&wire.FlagMore != 0:
+	case p.n == 0 && len(next) == 0 && req.response.Flags&wire.FlagMore != 0:
 		err = fmt.Errorf("an empty page claims that more rows follow")
 	}
 	if err != nil {
 		req.fail(ErrUnavailable, fmt.Errorf("%s sent a bad page: %w", req.store, err))
 		return page{}, req.err
 	}
-	more := req.answer.Flags&wire.FlagMore != 0
+	more := req.response.Flags&wire.FlagMore != 0
 	if len(p.rows) < len(found) { // a request that was sent ahead had a higher limit
 		more, next = true, nil
 	}
-	p.asked, p.opening, p.stamps = wire.Span{Start: lo, End: hi}, opening, stamps
+	p.asked, p.opening, p.timestamps = wire.Span{Start: lo, End: hi}, opening, timestamps
 	shown := p
 	c.when.dropExpired(&shown, c.o.Expiry)
 	c.left -= shown.n
@@ -274,7 +274,7 @@ func (c *cursor) take(req *request) (page, error) {
 		c.lo = hi
 	}
 	p.last, p.at = c.left <= 0 || bytes.Compare(c.lo, c.hi) >= 0, c.lo
-	p.lag, p.node, p.flags = req.answer.Lag, req.answer.Node, req.answer.Flags
+	p.lag, p.node, p.flags = req.response.Lag, req.response.Node, req.response.Flags
 	if c.o.Reverse {
 		p.at = c.hi
 	}

@@ -135,13 +135,13 @@ func TestScanResumesBehindAKeyOfTheLargestSize(t *testing.T) {
 
 func TestScanRefusesPagesThatMakeNoSense(t *testing.T) {
 	row := wire.Row{Key: key(99), Value: []byte("v")}
-	for name, a := range map[string]wire.Answer{
+	for name, resp := range map[string]wire.Response{
 		"row outside":      {Payload: row.Append(nil)},
 		"more of nothing":  {Flags: wire.FlagMore},
 		"cut row":          {Payload: row.Append(nil)[:10]},
 		"row and trailing": {Payload: append(row.Append(nil), 1)},
 	} {
-		s := &script{answers: []any{a}}
+		s := &script{responses: []any{resp}}
 		r := New(Config{Directory: newWorld(0), Sender: s})
 		var err error
 		for _, err = range r.Scan(context.Background(), key(1), key(5), ScanOptions{}) {
@@ -188,14 +188,14 @@ func TestDoManyMixesShardsAndOutcomes(t *testing.T) {
 		ops = append(ops, wire.Op{Code: wire.OpGet, Key: key(i)})
 	}
 	ops = append(ops, wire.Op{Code: wire.OpGet})
-	answers, errs := r.DoMany(context.Background(), ops)
+	responses, errs := r.DoMany(context.Background(), ops)
 	for i := range 3000 {
-		if errs[i] != nil || string(answers[i].Payload) != w.rows[string(key(i))] {
-			t.Fatalf("operation %d: %q, %v", i, answers[i].Payload, errs[i])
+		if errs[i] != nil || string(responses[i].Payload) != w.rows[string(key(i))] {
+			t.Fatalf("operation %d: %q, %v", i, responses[i].Payload, errs[i])
 		}
 	}
-	if errs[3000] != nil || answers[3000].Code != wire.NotFound {
-		t.Errorf("absent key: %v, %v", answers[3000].Code, errs[3000])
+	if errs[3000] != nil || responses[3000].Code != wire.NotFound {
+		t.Errorf("absent key: %v, %v", responses[3000].Code, errs[3000])
 	}
 	if !errors.Is(errs[3001], ErrInvalid) {
 		t.Errorf("empty key: %v", errs[3001])

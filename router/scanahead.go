@@ -86,7 +86,7 @@ func (c *cursor) close() {
 // abandon ends a read without waiting for its response, which keeps the call.
 func (req *request) abandon() {
 	if req.span != nil {
-		req.out.err = errNoAnswer
+		req.out.err = errNoResponse
 		req.endSpan()
 	}
 }

@@ -27,7 +27,7 @@ type wide struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
-	room   room
+	budget wideBudget
 	page   uint32 // bytes asked for
 	most   int64  // bytes that may come: a page has at least one row, of whatever size
 	from   []byte // the whole range
@@ -68,7 +68,7 @@ func newWide(ctx context.Context, r *Router, lo, hi []byte, o ScanOptions) *wide
 		w.most += base.MaxValueSize
 	}
 	w.most = max(w.most, int64(w.page))
-	w.room.init(int64(o.Budget))
+	w.budget.init(int64(o.Budget))
 	w.ctx, w.cancel = context.WithCancel(ctx)
 	return w
 }
@@ -81,7 +81,7 @@ func (w *wide) stop() {
 // next returns the next page in order.
 func (w *wide) next() (page, error) {
 	if w.held > 0 {
-		w.room.give(w.legs[0], w.held)
+		w.budget.give(w.legs[0], w.held)
 		w.held = 0
 	}
 	for {
@@ -90,7 +90,7 @@ func (w *wide) next() (page, error) {
 			return page{last: true}, nil
 		}
 		l := w.legs[0]
-		w.room.turn(l)
+		w.budget.turn(l)
 		p, ok := <-l.pages
 		if !ok {
 			if l.err != nil {
@@ -140,9 +140,9 @@ func (w *wide) start() {
 func (w *wide) run(l *leg) {
 	defer close(l.pages)
 	for {
-		w.room.take(w.ctx, l, w.most) // without room the context has ended, and fetch says so
+		w.budget.take(w.ctx, l, w.most) // without room the context has ended, and fetch says so
 		p, err := l.c.fetch(w.ctx)
-		w.room.give(l, w.most-int64(len(p.rows)))
+		w.budget.give(l, w.most-int64(len(p.rows)))
 		if err != nil {
 			l.err = err
 			return
@@ -159,8 +159,8 @@ func (w *wide) run(l *leg) {
 	}
 }
 
-// room is the budget of a wide scan, in bytes.
-type room struct {
+// wideBudget is the budget of a wide scan, in bytes.
+type wideBudget struct {
 	mu struct {
 		sync.Mutex
 		free    int64 // below 0: over the budget
@@ -169,10 +169,10 @@ type room struct {
 	}
 }
 
-func (r *room) init(n int64) { r.mu.free, r.mu.changed = n, make(chan struct{}) }
+func (r *wideBudget) init(n int64) { r.mu.free, r.mu.changed = n, make(chan struct{}) }
 
 // take waits until a leg may hold n bytes more; false if ctx has ended before.
-func (r *room) take(ctx context.Context, l *leg, n int64) bool {
+func (r *wideBudget) take(ctx context.Context, l *leg, n int64) bool {
 	for {
 		r.mu.Lock()
 		if r.mu.free >= n || r.mu.first == l && l.held <= 0 {
@@ -190,7 +190,7 @@ func (r *room) take(ctx context.Context, l *leg, n int64) bool {
 }
 
 // give takes n bytes off what a leg holds; below 0 it adds.
-func (r *room) give(l *leg, n int64) {
+func (r *wideBudget) give(l *leg, n int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.mu.free += n
@@ -199,7 +199,7 @@ func (r *room) give(l *leg, n int64) {
 }
 
 // turn says whose pages are wanted now.
-func (r *room) turn(l *leg) {
+func (r *wideBudget) turn(l *leg) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.mu.first != l {
@@ -208,7 +208,7 @@ func (r *room) turn(l *leg) {
 	}
 }
 
-func (r *room) wakeLocked() {
+func (r *wideBudget) wakeLocked() {
 	close(r.mu.changed)
 	r.mu.changed = make(chan struct{})
 }

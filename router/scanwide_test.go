@@ -18,7 +18,7 @@ type slow struct {
 	delay time.Duration
 }
 
-func (s slow) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s slow) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	kept := *op // Send may not look at it later
 	kept.Key, kept.Value = bytes.Clone(op.Key), bytes.Clone(op.Value)
 	go func() {

@@ -21,11 +21,11 @@ type sessions struct {
 // slotPool holds slots. Any slot would do for any shard. But a shard pays for each record that it writes, and neighbouring
 // slots share one. So a shard always gets the same slots, and the lowest one that is free.
 type slotPool struct {
-	mu        sync.Mutex
-	first     uint64   // id of the first slot; the others follow
-	sequences []uint64 // the last of each slot
-	taken     []uint64 // a bit for each slot
-	parked    []uint64 // taken slots of writes with an unknown outcome, the oldest first
+	mu          sync.Mutex
+	first       uint64   // id of the first slot; the others follow
+	sequences   []uint64 // the last of each slot
+	taken       []uint64 // a bit for each slot
+	quarantined []uint64 // taken slots of writes with an unknown outcome, the oldest first
 }
 
 func (p *slotPool) take() wire.Session {
@@ -55,17 +55,17 @@ func (p *slotPool) freeLocked(slot uint64) {
 	p.taken[n/64] &^= 1 << (n % 64)
 }
 
-// maxParked bounds the parked slots of a pool, and with them the extra session records of a shard.
-const maxParked = 1024
+// maxQuarantined bounds the parked slots of a pool, and with them the extra session records of a shard.
+const maxQuarantined = 1024
 
-// park keeps the slot of a write with an unknown outcome from later writes, whose results would replace the one that Resolve
+// quarantine keeps the slot of a write with an unknown outcome from later writes, whose results would replace the one that Resolve
 // asks for.
-func (p *slotPool) park(used wire.Session) {
+func (p *slotPool) quarantine(used wire.Session) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.parked = append(p.parked, used.Slot); len(p.parked) > maxParked {
-		p.freeLocked(p.parked[0])
-		p.parked = p.parked[1:]
+	if p.quarantined = append(p.quarantined, used.Slot); len(p.quarantined) > maxQuarantined {
+		p.freeLocked(p.quarantined[0])
+		p.quarantined = p.quarantined[1:]
 	}
 }
 
@@ -77,7 +77,7 @@ func (r *Router) openSession(req *request, now time.Time) {
 	}
 	req.slots = &r.sessions.pools[uint64(op.Shard)%uint64(len(r.sessions.pools))]
 	op.Flags, op.Session = op.Flags|wire.FlagSession, req.slots.take()
-	op.Session.Born = max(1, wire.StampAt(now)+req.entry.skew.Load())
+	op.Session.Born = max(1, wire.TimestampAt(now)+req.entry.skew.Load())
 }
 
 // repeatable reports whether the operation may be sent again when its outcome is not known.
@@ -87,22 +87,22 @@ func (req *request) repeatable() bool {
 }
 
 // handleSession acts on the answers that concern sessions and parts, and reports whether a was one.
-func (r *Router) handleSession(req *request, a *wire.Answer) bool {
+func (r *Router) handleSession(req *request, resp *wire.Response) bool {
 	op := &req.call.op
 	switch {
 	case req.barrier:
-		return req.handleBarrier(a)
-	case op.Code.BetweenNodes() && (a.Code == wire.Expired || a.Code == wire.Sealed || a.Flags&wire.FlagRecorded != 0),
-		op.Code == wire.OpPrepare && a.Flags&wire.FlagLocked != 0 && op.Flags&wire.FlagNoWait != 0:
-		req.over, req.answer = true, *a // the coordinator decides
-	case a.Code == wire.Expired && req.slots != nil:
-		req.entry.skew.Store(a.Arg - wire.StampAt(time.Now()))
+		return req.handleBarrier(resp)
+	case op.Code.BetweenNodes() && (resp.Code == wire.Expired || resp.Code == wire.Sealed || resp.Flags&wire.FlagRecorded != 0),
+		op.Code == wire.OpPrepare && resp.Flags&wire.FlagLocked != 0 && op.Flags&wire.FlagNoWait != 0:
+		req.over, req.response = true, *resp // the coordinator decides
+	case resp.Code == wire.Expired && req.slots != nil:
+		req.entry.skew.Store(resp.Arg - wire.TimestampAt(time.Now()))
 		if req.unsure != nil { // with another stamp it might happen twice (A3)
 			req.fail(ErrAmbiguous, errors.New("the shard no longer has the session record of this write"))
 			break
 		}
-		r.metrics.retries.WithLabelValues(a.Code.String()).Inc()
-		op.Session.Born, req.delay = a.Arg, req.pacer.next(repair, a, &r.cfg)
+		r.metrics.retries.WithLabelValues(resp.Code.String()).Inc()
+		op.Session.Born, req.delay = resp.Arg, req.pacer.next(repair, resp, &r.cfg)
 	default:
 		return false
 	}

@@ -34,7 +34,7 @@ func (r *Router) startSpan(ctx context.Context, req *request) {
 
 // endSpan ends the span of an attempt that has its outcome.
 func (req *request) endSpan() {
-	switch code := req.out.answer.Code; {
+	switch code := req.out.response.Code; {
 	case req.out.err == nil:
 		tracing.SetOutcome(req.span, code.String(), tracing.Failed(code))
 	case errors.Is(req.out.err, ErrNotSent):

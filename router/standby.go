@@ -47,11 +47,11 @@ func (r *Router) ReadStep(ctx context.Context, version uint64, issuer uint32) (S
 	if version != 0 {
 		when{at: version, issuer: issuer}.latest().set(&op)
 	}
-	a, err := r.Do(ctx, op)
-	if err != nil || a.Code != wire.OK {
+	resp, err := r.Do(ctx, op)
+	if err != nil || resp.Code != wire.OK {
 		return Step{}, err
 	}
-	return Step{Keys: wire.PackedSpans(a.Payload).Unpack(), Version: a.Arg, node: a.Node}, nil
+	return Step{Keys: wire.PackedSpans(resp.Payload).Unpack(), Version: resp.Arg, node: resp.Node}, nil
 }
 
 func isStandby(flags uint8) bool { return flags&wire.FlagStandby != 0 }
@@ -102,8 +102,8 @@ func (c *choice) avoidStep(ctx context.Context) error {
 // getBetweenSteps repeats gets on a standby in a state of its source.
 func (r *Router) getBetweenSteps(ctx context.Context, keys [][]byte, m ReadMode, first *Gets) Gets {
 	reads := make(ReadSet, len(keys))
-	for i, a := range first.Answers {
-		reads[i] = Read{Key: keys[i], Version: a.Arg, Stamps: first.Stamps[i], node: a.Node}
+	for i, resp := range first.Responses {
+		reads[i] = Read{Key: keys[i], Version: resp.Arg, Timestamps: first.Timestamps[i], node: resp.Node}
 	}
 	s, err := r.betweenSteps(ctx, reads)
 	if err != nil {

@@ -59,16 +59,16 @@ func (w when) hides(expiry uint64) bool { return expiry != 0 && expiry <= w.due 
 
 // hideExpired turns the result of a get, whose stamps are cut off, into an absent key if its row has expired. Otherwise it cuts the
 // expiry off too, unless the caller wants it.
-func (w when) hideExpired(a *wire.Answer, wanted bool) {
+func (w when) hideExpired(resp *wire.Response, wanted bool) {
 	if w.due == 0 {
 		return
 	}
-	plain := *a
+	plain := *resp
 	switch expiry := plain.CutExpiry(); {
-	case a.Code != wire.OK || w.hides(expiry):
-		a.Code, a.Arg, a.Payload = wire.NotFound, 0, nil
+	case resp.Code != wire.OK || w.hides(expiry):
+		resp.Code, resp.Arg, resp.Payload = wire.NotFound, 0, nil
 	case !wanted:
-		*a = plain
+		*resp = plain
 	}
 }
 

@@ -104,9 +104,9 @@ func (t *Tracker) Forget() {
 }
 
 // Get reads keys as GetTracked does. It may also fail like Past.Get.
-func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer, err error) {
+func (t *Tracker) Get(ctx context.Context, keys [][]byte) (responses []wire.Response, err error) {
 	err = t.read(ctx, func(w when) (reads ReadSet, err error) {
-		answers, err = t.r.getTracked(ctx, keys, w, &reads)
+		responses, err = t.r.getTracked(ctx, keys, w, &reads)
 		return reads, err
 	}, func(reads ReadSet) {
 		for _, rd := range reads {
@@ -116,7 +116,7 @@ func (t *Tracker) Get(ctx context.Context, keys [][]byte) (answers []wire.Answer
 			}
 		}
 	})
-	return answers, err
+	return responses, err
 }
 
 // Scan reads a span as ScanTracked does. It may fail like Get.

@@ -30,8 +30,8 @@ import (
 const (
 	// fewNodes is the size of a cluster up to which all nodes are asked, whatever the range.
 	fewNodes = 32
-	// patience is how long a choice waits for nodes or shards that it may not need.
-	patience = time.Second
+	// optionalWaitTimeout is how long a choice waits for nodes or shards that it may not need.
+	optionalWaitTimeout = time.Second
 	// silenceGrace is the least wait for the last nodes, or in Responding for a shard, after the last response of another.
 	silenceGrace = 50 * time.Millisecond
 	// precision is by how much clocks may differ and still agree. The client does not link clock.Precision.
@@ -148,7 +148,7 @@ func (c *choice) raiseFloors(ctx context.Context) nodeTimes {
 	op := wire.Renewal{Reader: rand.Uint64() | 1, Version: c.Version, End: true}.Op() // it keeps no history
 	op.Issuer = c.Issuer
 	ahead := wire.TimeOf(max(c.Version, c.Due)).Sub(wire.TimeOf(c.Due))
-	return c.askNodes(ctx, op, max(min(ahead+precision, patience)-time.Since(c.began), silenceGrace))
+	return c.askNodes(ctx, op, max(min(ahead+precision, optionalWaitTimeout)-time.Since(c.began), silenceGrace))
 }
 
 func (c *choice) nodesToAsk(ctx context.Context) []base.StoreID {
@@ -212,25 +212,25 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 	for i, node := range nodes {
 		if i != skipped || len(nodes) == 1 {
 			pending++
-			c.r.askTime(ctx, node, op, func(a wire.Answer, err error) { responses <- response{outcome{a, err}, node} })
+			c.r.askTime(ctx, node, op, func(resp wire.Response, err error) { responses <- response{outcome{resp, err}, node} })
 		} else if raises {
-			c.r.askTime(ctx, node, op, func(wire.Answer, error) {})
+			c.r.askTime(ctx, node, op, func(wire.Response, error) {})
 		}
 	}
-	silence := time.NewTimer(patience)
+	silence := time.NewTimer(optionalWaitTimeout)
 	defer silence.Stop()
 	for pending > 0 {
 		select {
 		case res := <-responses:
 			pending--
-			if res.err == nil && all.add(res.node, &op, &res.answer) && 2*len(all.missing) <= len(nodes) {
+			if res.err == nil && all.add(res.node, &op, &res.response) && 2*len(all.missing) <= len(nodes) {
 				silence.Reset(grace + 2*time.Since(began))
 			}
 		case <-ctx.Done():
 			pending, all.missing = 0, nodes // the probes or the first read report it
 		case <-silence.C:
 			waited, one := time.Since(began), len(all.missing) == 1
-			if !one && !raises && waited < patience && c.r.hasShards(ctx, c.spans, int(waited/waitPerProbe)) {
+			if !one && !raises && waited < optionalWaitTimeout && c.r.hasShards(ctx, c.spans, int(waited/waitPerProbe)) {
 				silence.Reset(silenceGrace)
 				continue
 			}
@@ -247,8 +247,8 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 }
 
 // add takes the response of a node to op, and reports whether it has a timestamp.
-func (all *nodeTimes) add(node base.StoreID, op *wire.Op, a *wire.Answer) bool {
-	t, ok := wire.NodeTimeOf(a)
+func (all *nodeTimes) add(node base.StoreID, op *wire.Op, resp *wire.Response) bool {
+	t, ok := wire.NodeTimeOf(resp)
 	if !ok {
 		return false
 	}
@@ -257,7 +257,7 @@ func (all *nodeTimes) add(node base.StoreID, op *wire.Op, a *wire.Answer) bool {
 	}
 	all.Logged, all.LastPeer = max(all.Logged, t.Logged), max(all.LastPeer, t.LastPeer)
 	all.Wall, all.Visible = min(all.Wall, t.Wall), min(all.Visible, t.Visible)
-	all.floor, all.standby = min(all.floor, t.FloorAfter(op)), all.standby || isStandby(a.Flags)
+	all.floor, all.standby = min(all.floor, t.FloorAfter(op)), all.standby || isStandby(resp.Flags)
 	all.missing = slices.DeleteFunc(all.missing, func(n base.StoreID) bool { return n == node })
 	return true
 }
@@ -269,7 +269,7 @@ func (r *Router) members() []base.StoreID {
 	return nil
 }
 
-func (r *Router) askTime(ctx context.Context, node base.StoreID, op wire.Op, done func(wire.Answer, error)) {
+func (r *Router) askTime(ctx context.Context, node base.StoreID, op wire.Op, done func(wire.Response, error)) {
 	op.Timeout = uint32(r.cfg.ReadTimeout.Milliseconds())
 	r.cfg.Sender.Send(ctx, node, &op, done)
 }
@@ -311,23 +311,23 @@ func (c *choice) fromLeader(ctx context.Context) error {
 // fromProbes takes the version from the leaders of the spans. With wholeNodes, it also includes what they have logged in other shards.
 func (c *choice) fromProbes(ctx context.Context, wholeNodes bool) (err error) {
 	probe := wire.ProbeOp(c.need&Shareable != 0) // such a version follows the clocks
-	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, patience, func(a *wire.Answer) { c.takeProbe(a, wholeNodes) })
+	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, optionalWaitTimeout, func(resp *wire.Response) { c.takeProbe(resp, wholeNodes) })
 	if len(c.Silent) > 0 {
 		c.floor = 0
 	}
 	return err
 }
 
-func (c *choice) takeProbe(a *wire.Answer, wholeNode bool) wire.Probe {
-	found, _ := wire.ProbeOf(a.Payload)
+func (c *choice) takeProbe(resp *wire.Response, wholeNode bool) wire.Probe {
+	found, _ := wire.ProbeOf(resp.Payload)
 	version := found.High
 	if wholeNode {
 		version = max(version, found.Logged)
 	}
 	if version >= c.Version {
-		c.Version, c.Issuer = version, a.Node
+		c.Version, c.Issuer = version, resp.Node
 	}
-	c.Due, c.Standby = min(cmp.Or(c.Due, found.Due), found.Due), c.Standby || isStandby(a.Flags)
+	c.Due, c.Standby = min(cmp.Or(c.Due, found.Due), found.Due), c.Standby || isStandby(resp.Flags)
 	c.floor = min(c.floor, max(found.High, found.Floor))
 	return found
 }
@@ -341,8 +341,8 @@ func (c *choice) fromInstant(ctx context.Context) error {
 	probe := wire.ProbeOp(false)
 	probe.Key, probe.Value = span.Start, span.End
 	for range exactProbes {
-		a, err := c.r.Do(ctx, probe)
-		switch found := c.takeProbe(&a, false); {
+		resp, err := c.r.Do(ctx, probe)
+		switch found := c.takeProbe(&resp, false); {
 		case errors.Is(err, ErrCrossShard), c.Standby:
 			return ErrUnsettled
 		case err != nil:
@@ -369,7 +369,7 @@ type overlap struct {
 }
 
 func (o *overlap) add(rd *Read) {
-	changed, before := when{at: rd.changed(), issuer: rd.node}, when{at: rd.Stamps.Before, issuer: rd.node}
+	changed, before := when{at: rd.changed(), issuer: rd.node}, when{at: rd.Timestamps.Before, issuer: rd.node}
 	if changed.at > o.since.at {
 		o.since = changed
 	}
@@ -415,5 +415,5 @@ func dueOf(version uint64) uint64 {
 	if root == dueBits {
 		return 0
 	}
-	return wire.StampAt(wire.TimeOf(version).Add(time.Duration(1-int64(root*root)) * time.Millisecond))
+	return wire.TimestampAt(wire.TimeOf(version).Add(time.Duration(1-int64(root*root)) * time.Millisecond))
 }

@@ -39,24 +39,24 @@ func (s *timestamps) Members() (ids []base.StoreID) {
 	return ids
 }
 
-func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
-	a := wire.Answer{Version: op.Version}
+func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
+	resp := wire.Response{Version: op.Version}
 	switch {
 	case slices.Contains(s.silent, to), s.silentShard != 0 && op.Shard == s.silentShard:
 		return
 	case op.Past == wire.Timestamp && raisesOnly(op):
 		s.raised.Add(1)
-		a.Payload = wire.NodeTime{Trusted: op.At}.Encode()
+		resp.Payload = wire.NodeTime{Trusted: op.At}.Encode()
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
-		a.Payload = wire.NodeTime{Logged: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
+		resp.Payload = wire.NodeTime{Logged: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
 	case op.Past == wire.PastProbe:
 		s.probes.Add(1)
-		a.Payload = wire.Probe{Settled: 1000, High: 1000, Logged: 1, Due: s.due, Floor: s.floor}.Encode()
+		resp.Payload = wire.Probe{Settled: 1000, High: 1000, Logged: 1, Due: s.due, Floor: s.floor}.Encode()
 	default:
-		a.Payload = wire.Stamps{Before: op.At}.Append(nil)
+		resp.Payload = wire.Timestamps{Before: op.At}.Append(nil)
 	}
-	done(a, nil)
+	done(resp, nil)
 }
 
 func allKeys() wire.Spans { return wire.Spans{{Start: base.UserStart(), End: base.UserEnd()}} }
@@ -93,7 +93,7 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 // farAway is a cluster in which the nodes from 4 on respond late.
 type farAway struct{ timestamps }
 
-func (s *farAway) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *farAway) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if sent := *op; to >= 4 {
 		time.AfterFunc(3*silenceGrace, func() { s.timestamps.Send(ctx, to, &sent, done) })
 		return
@@ -122,7 +122,7 @@ type elected struct {
 	floors        map[base.StoreID]uint64
 }
 
-func (s *elected) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *elected) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	t := wire.NodeTime{Logged: s.wall, Trusted: s.ceiling, Wall: s.wall, Ceiling: s.ceiling}
 	if to == 1 {
 		t.Logged, t.Trusted = s.ceiling+1, s.ceiling+1
@@ -134,12 +134,12 @@ func (s *elected) Send(_ context.Context, to base.StoreID, op *wire.Op, done fun
 		s.floors[to] = max(s.floors[to], op.At)
 	}
 	t.Visible = max(s.wall-1, min(s.floors[to], s.ceiling))
-	done(wire.Answer{Payload: t.Encode()}, nil)
+	done(wire.Response{Payload: t.Encode()}, nil)
 }
 
 func TestAPastReliesOnlyOnFloorsThatAllNodesHaveRaised(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &elected{wall: 100 * wire.StampSecond, ceiling: 104 * wire.StampSecond, floors: map[base.StoreID]uint64{}}
+		s := &elected{wall: 100 * wire.TimestampSecond, ceiling: 104 * wire.TimestampSecond, floors: map[base.StoreID]uint64{}}
 		s.world, s.nodes = newWorld(0, 1), 4
 		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Confirmable))(t)
 		defer p.Close()
@@ -157,13 +157,13 @@ type busy struct {
 	logged uint64
 }
 
-func (s *busy) Send(_ context.Context, to base.StoreID, _ *wire.Op, done func(wire.Answer, error)) {
+func (s *busy) Send(_ context.Context, to base.StoreID, _ *wire.Op, done func(wire.Response, error)) {
 	s.logged++
 	t := wire.NodeTime{Logged: s.logged, Wall: s.logged, Visible: s.logged}
 	if to == 2 {
 		t.Visible -= 2
 	}
-	done(wire.Answer{Payload: t.Encode()}, nil)
+	done(wire.Response{Payload: t.Encode()}, nil)
 }
 
 func TestOnlyWritesThatWereVisibleBeforeTheVersionWasChosenCountAsEarlier(t *testing.T) {
@@ -178,15 +178,15 @@ func TestOnlyWritesThatWereVisibleBeforeTheVersionWasChosenCountAsEarlier(t *tes
 }
 
 func TestAShareableVersionTellsItsDue(t *testing.T) {
-	const ms = wire.StampSecond / 1000
-	const due = 1_800_000_000 * wire.StampSecond
-	for version := uint64(due - 3*ms); version < due+20*wire.StampSecond; version += 4999 {
+	const ms = wire.TimestampSecond / 1000
+	const due = 1_800_000_000 * wire.TimestampSecond
+	for version := uint64(due - 3*ms); version < due+20*wire.TimestampSecond; version += 4999 {
 		shared := withDue(version, due)
 		late := int64(due-dueOf(shared)) / ms
 		switch {
 		case shared < version || shared > max(version+dueBits, due-1):
 			t.Fatalf("version %d has become %d", version, shared)
-		case late < 0, version < due-ms && late != 0, version < due+5*wire.StampSecond && late > 150:
+		case late < 0, version < due-ms && late != 0, version < due+5*wire.TimestampSecond && late > 150:
 			t.Fatalf("version %d hides rows %d ms late", version, late)
 		}
 	}
@@ -194,7 +194,7 @@ func TestAShareableVersionTellsItsDue(t *testing.T) {
 
 // A leader's clock says nothing of the next leader's versions.
 func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
-	const due = 100 * wire.StampSecond
+	const due = 100 * wire.TimestampSecond
 	for floor, raises := range map[uint64]bool{0: true, due - 1: false} {
 		synctest.Test(t, func(t *testing.T) {
 			s := &timestamps{world: newWorld(0), nodes: 3, due: due, floor: floor}
@@ -232,9 +232,9 @@ type refusing struct {
 	flags uint8
 }
 
-func (s *refusing) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (s *refusing) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if op.Shard == 3 {
-		done(wire.Answer{Code: wire.Invalid, Flags: s.flags}, nil)
+		done(wire.Response{Code: wire.Invalid, Flags: s.flags}, nil)
 		return
 	}
 	s.timestamps.Send(ctx, to, op, done)

@@ -144,7 +144,7 @@ func (e *waitError) Is(target error) bool {
 // leave gives up a write's place, and adapts the limit to the outcome of its last attempt.
 func (w *window) leave(req *request) {
 	out, now := &req.out, time.Now()
-	took, succeeded := now.Sub(req.entered), out.err == nil && out.answer.Code.IsResult()
+	took, succeeded := now.Sub(req.entered), out.err == nil && out.response.Code.IsResult()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.inFlight--
@@ -169,7 +169,7 @@ func (w *window) leave(req *request) {
 	}
 	switch overdue := took > w.overdueLocked(req); {
 	case out.overloaded():
-		l.rejection = reasonOf(&out.answer)
+		l.rejection = reasonOf(&out.response)
 		fallthrough
 	case !succeeded && overdue: // the shard can serve at most the writes that are still in flight
 		l.size, l.lowered, l.needed = min(l.size, float64(w.inFlight)), now, now
@@ -188,7 +188,7 @@ func (w *window) leave(req *request) {
 
 // overloaded reports whether the shard asks for fewer writes in flight.
 func (o *outcome) overloaded() bool {
-	return o.err == nil && o.answer.Code == wire.Busy && o.answer.Flags&wire.FlagOverloaded != 0
+	return o.err == nil && o.response.Code == wire.Busy && o.response.Flags&wire.FlagOverloaded != 0
 }
 
 func (l *windowLimit) waiting() int { return l.fresh.Len() + l.late.Len() }
@@ -270,7 +270,7 @@ func (req *request) enterWindow(ctx context.Context, now time.Time) error {
 // retry during an election. A write that the leader has turned away gives its place up, because other writes may be welcome.
 func (req *request) leaveWindow() {
 	out := &req.out
-	if req.window == nil || !req.over && decide(true, &out.answer, out.err) != waitFor {
+	if req.window == nil || !req.over && decide(true, &out.response, out.err) != waitFor {
 		return
 	}
 	if out.overloaded() {

@@ -21,16 +21,16 @@ type narrowShard struct {
 	attempts int
 }
 
-func (s *narrowShard) Send(_ context.Context, _ base.StoreID, _ *wire.Op, done func(wire.Answer, error)) {
+func (s *narrowShard) Send(_ context.Context, _ base.StoreID, _ *wire.Op, done func(wire.Response, error)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.attempts++
-	a, wait := wire.Answer{Code: wire.Busy, Flags: wire.FlagOverloaded, Arg: 100, Payload: []byte("overload")}, time.Millisecond
+	resp, wait := wire.Response{Code: wire.Busy, Flags: wire.FlagOverloaded, Arg: 100, Payload: []byte("overload")}, time.Millisecond
 	if backlog := max(time.Until(s.free), 0); backlog < 100*time.Millisecond {
-		a, wait = wire.Answer{Code: wire.OK}, backlog+time.Millisecond
+		resp, wait = wire.Response{Code: wire.OK}, backlog+time.Millisecond
 		s.free = time.Now().Add(wait)
 	}
-	time.AfterFunc(wait, func() { done(a, nil) })
+	time.AfterFunc(wait, func() { done(resp, nil) })
 }
 
 func putWithin(ctx context.Context, r *Router, timeout time.Duration) error {
@@ -94,13 +94,13 @@ func TestManyClientsInAClosedLoopKeepAShardBusyWithoutErrors(t *testing.T) {
 func TestAWindowKeepsNoWriteWaitingForOthersThatCannotEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var normal atomic.Int64
-		r := New(Config{Directory: newWorld(0), Sender: senderFunc(func(_ base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+		r := New(Config{Directory: newWorld(0), Sender: senderFunc(func(_ base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 			switch {
 			case !op.Low && normal.Add(1) == 1: // a leader that hangs
 			case op.Low || normal.Load() == 2:
-				done(wire.Answer{Code: wire.Busy, Flags: wire.FlagOverloaded}, nil)
+				done(wire.Response{Code: wire.Busy, Flags: wire.FlagOverloaded}, nil)
 			default:
-				done(wire.Answer{Code: wire.OK}, nil)
+				done(wire.Response{Code: wire.OK}, nil)
 			}
 		})})
 		var stuck sync.WaitGroup

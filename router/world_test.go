@@ -26,7 +26,7 @@ type world struct {
 	early   func() bool       // whether a page ends because its work is done, after one row or none
 	served  []base.StoreID    // who was asked, in order
 	// atReplica answers reads that any replica may serve; without it, or if it returns nil, they are served.
-	atReplica func(to base.StoreID, op *wire.Op) *wire.Answer
+	atReplica func(to base.StoreID, op *wire.Op) *wire.Response
 }
 
 func newWorld(keys int, splits ...int) *world {
@@ -91,19 +91,19 @@ func (w *world) Lookup(_ context.Context, k []byte, reverse bool) ([]Route, erro
 	return nil, fmt.Errorf("no shard for %q", k)
 }
 
-func (w *world) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (w *world) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	w.mu.Lock()
 	if w.perSend != nil {
 		w.perSend(op)
 	}
 	w.sent++
 	w.served = append(w.served, to)
-	a := w.serveLocked(to, op)
+	resp := w.serveLocked(to, op)
 	w.mu.Unlock()
-	done(a, nil)
+	done(resp, nil)
 }
 
-func (w *world) serveLocked(to base.StoreID, op *wire.Op) wire.Answer {
+func (w *world) serveLocked(to base.StoreID, op *wire.Op) wire.Response {
 	var d *base.Descriptor
 	for _, s := range w.shards {
 		if s.Shard == op.Shard {
@@ -111,26 +111,26 @@ func (w *world) serveLocked(to base.StoreID, op *wire.Op) wire.Answer {
 		}
 	}
 	if d == nil {
-		return wire.Answer{Code: wire.ShardNotFound}
+		return wire.Response{Code: wire.ShardNotFound}
 	}
 	if op.AnyReplica() {
 		if w.atReplica != nil {
-			if a := w.atReplica(to, op); a != nil {
-				return *a
+			if resp := w.atReplica(to, op); resp != nil {
+				return *resp
 			}
 		}
 	} else if w.leader[d.Shard] != to {
-		return wire.Answer{Code: wire.NotLeader, Arg: uint64(w.leader[d.Shard])}
+		return wire.Response{Code: wire.NotLeader, Arg: uint64(w.leader[d.Shard])}
 	}
 	if d.Epoch.Version != op.Version || !d.Contains(op.Key) || outside(op, d) != nil {
-		return wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, w.shards...)}
+		return wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, w.shards...)}
 	}
-	ok := wire.Answer{Code: wire.OK, Version: d.Epoch.Version, Arg: 7}
+	ok := wire.Response{Code: wire.OK, Version: d.Epoch.Version, Arg: 7}
 	switch op.Code {
 	case wire.OpGet:
 		v, found := w.rows[string(op.Key)]
 		if !found {
-			return wire.Answer{Code: wire.NotFound, Version: d.Epoch.Version}
+			return wire.Response{Code: wire.NotFound, Version: d.Epoch.Version}
 		}
 		ok.Payload = []byte(v)
 	case wire.OpPut:
@@ -150,10 +150,10 @@ func (w *world) serveLocked(to base.StoreID, op *wire.Op) wire.Answer {
 	return ok
 }
 
-func (w *world) scanLocked(op *wire.Op, a *wire.Answer) {
+func (w *world) scanLocked(op *wire.Op, resp *wire.Response) {
 	rows := w.modelLocked(op.Key, op.Value, op.Flags&wire.FlagReverse != 0)
 	if w.early != nil && w.early() {
-		w.cutLocked(op, rows, a)
+		w.stopPageLocked(op, rows, resp)
 		return
 	}
 	maxRows, maxBytes := wire.SplitScanArg(op.Arg)
@@ -165,9 +165,9 @@ func (w *world) scanLocked(op *wire.Op, a *wire.Answer) {
 		if op.Flags&wire.FlagKeysOnly == 0 {
 			row.Value = []byte(w.rows[k])
 		}
-		a.Payload = row.Append(a.Payload)
-		if (maxRows > 0 && i+1 >= int(maxRows) || len(a.Payload) >= int(maxBytes)) && i+1 < len(rows) {
-			a.Flags |= wire.FlagMore
+		resp.Payload = row.Append(resp.Payload)
+		if (maxRows > 0 && i+1 >= int(maxRows) || len(resp.Payload) >= int(maxBytes)) && i+1 < len(rows) {
+			resp.Flags |= wire.FlagMore
 			return
 		}
 	}
@@ -189,8 +189,8 @@ func (w *world) modelLocked(lo, hi []byte, reverse bool) (out []string) {
 	return out
 }
 
-// cutLocked ends a page before its first row or behind it, with the key at which its work ended.
-func (w *world) cutLocked(op *wire.Op, rows []string, a *wire.Answer) {
+// stopPageLocked ends a page before its first row or behind it, with the key at which its work ended.
+func (w *world) stopPageLocked(op *wire.Op, rows []string, resp *wire.Response) {
 	reverse := op.Flags&wire.FlagReverse != 0
 	at := bytes.Clone(op.Key) // nothing is there, or the row
 	switch {
@@ -207,8 +207,8 @@ func (w *world) cutLocked(op *wire.Op, rows []string, a *wire.Answer) {
 		if op.Flags&wire.FlagKeysOnly == 0 {
 			row.Value = []byte(w.rows[rows[0]])
 		}
-		a.Payload = row.Append(a.Payload)
+		resp.Payload = row.Append(resp.Payload)
 	}
-	a.Payload = append(a.Payload, at...)
-	a.Flags, a.Arg = wire.FlagMore|wire.FlagNext, uint64(len(at))
+	resp.Payload = append(resp.Payload, at...)
+	resp.Flags, resp.Arg = wire.FlagMore|wire.FlagNext, uint64(len(at))
 }

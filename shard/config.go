@@ -30,7 +30,7 @@ type Sender interface {
 // or ReadIndex if the request is refused at once or confirmed by a lease. So Complete must not block, and the caller of
 // Write must not hold a lock that Complete takes. The waiter may keep the answer's payload.
 type Waiter interface {
-	Complete(req uint64, a wire.Answer)
+	Complete(req uint64, resp wire.Response)
 }
 
 // WriteRequest is a client write that is to be proposed to a shard's Raft log.

@@ -44,21 +44,21 @@ type cluster struct {
 }
 
 type testNode struct {
-	c      *cluster
-	id     base.StoreID
-	fs     *engine.FS
-	eng    *engine.Engine
-	counts *prometheus.Registry // of eng
-	store  *Store
-	life   uint64
-	sender Sender
-	fatal  atomic.Bool
-	faults []string
-	hold   bool  // apply and the life-cycle goroutine stand still
-	inline int64 // the store's InlineBytes while they do not
-	lazy   bool  // apply alone does
-	paused bool  // the process stands still: messages wait in its inboxes
-	ship   *shipper
+	c           *cluster
+	id          base.StoreID
+	fs          *engine.FS
+	eng         *engine.Engine
+	counts      *prometheus.Registry // of eng
+	store       *Store
+	incarnation uint64
+	sender      Sender
+	fatal       atomic.Bool
+	faults      []string
+	hold        bool  // apply and the life-cycle goroutine stand still
+	inline      int64 // the store's InlineBytes while they do not
+	lazy        bool  // apply alone does
+	paused      bool  // the process stands still: messages wait in its inboxes
+	ship        *shipper
 
 	live     *liveness.Monitor
 	promise  time.Duration // that its next life gives; 0: testPromise, negative: none
@@ -146,7 +146,7 @@ func (c *cluster) start(n *testNode) {
 		c.t.Fatal(err)
 	}
 	n.eng = eng
-	n.life++
+	n.incarnation++
 	late := &lateSender{from: n}
 	if n.ship == nil {
 		n.ship = &shipper{c: c, from: n}
@@ -155,7 +155,7 @@ func (c *cluster) start(n *testNode) {
 		n.live = c.newMonitor(n)
 	}
 	cfg := Config{
-		Store: n.id, Incarnation: n.life, Engine: eng, Sender: late, Snapshots: n.ship, Clock: n, Liveness: n.live,
+		Store: n.id, Incarnation: n.incarnation, Engine: eng, Sender: late, Snapshots: n.ship, Clock: n, Liveness: n.live,
 		Workers: 1, ApplyWorkers: 1,
 		BusyBytes:  -1, // after settle, followers have applied whatever they know to be committed
 		Registerer: prometheus.NewRegistry(),
@@ -175,7 +175,7 @@ func (c *cluster) start(n *testNode) {
 	}
 	n.inline = n.store.cfg.InlineBytes
 	at := c.net.Node(n.id, n.store)
-	at.SetIncarnation(n.life)
+	at.SetIncarnation(n.incarnation)
 	late.to = at
 	n.sender = late
 }
@@ -318,7 +318,7 @@ func (n *testNode) untilStalled() {
 
 func (c *cluster) tick() {
 	c.clock.now.Add(int64(100 * time.Millisecond))
-	c.beat()
+	c.heartbeat()
 	c.each(func(n *testNode) { n.store.tick(true) })
 	c.settle()
 	if c.live {
@@ -415,29 +415,29 @@ func (c *cluster) leader(shard base.ShardID) *testNode {
 	return best
 }
 
-// answers is a Waiter that checks that every request is completed exactly once.
-type answers struct {
+// responses is a Waiter that checks that every request is completed exactly once.
+type responses struct {
 	t  testing.TB
 	mu struct {
 		sync.Mutex
 		open map[uint64]bool
-		got  map[uint64]wire.Answer
+		got  map[uint64]wire.Response
 	}
 }
 
-func newAnswers(t testing.TB) *answers {
-	a := &answers{t: t}
-	a.mu.open, a.mu.got = map[uint64]bool{}, map[uint64]wire.Answer{}
+func newResponses(t testing.TB) *responses {
+	a := &responses{t: t}
+	a.mu.open, a.mu.got = map[uint64]bool{}, map[uint64]wire.Response{}
 	return a
 }
 
-func (a *answers) expect(req uint64) {
+func (a *responses) expect(req uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.open[req] = true
 }
 
-func (a *answers) Complete(req uint64, ans wire.Answer) {
+func (a *responses) Complete(req uint64, ans wire.Response) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.mu.open[req] {
@@ -450,14 +450,14 @@ func (a *answers) Complete(req uint64, ans wire.Answer) {
 	a.mu.got[req] = ans
 }
 
-func (a *answers) of(req uint64) (wire.Answer, bool) {
+func (a *responses) of(req uint64) (wire.Response, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	ans, ok := a.mu.got[req]
 	return ans, ok
 }
 
-func (a *answers) missing() int {
+func (a *responses) missing() int {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return len(a.mu.open)
@@ -478,7 +478,7 @@ func op(code wire.OpCode, shard base.ShardID, key, value string) wire.Op {
 }
 
 // write sends one write to a store without waiting for its answer.
-func (c *cluster) write(n *testNode, o wire.Op, a *answers, deadline time.Duration) uint64 {
+func (c *cluster) write(n *testNode, o wire.Op, a *responses, deadline time.Duration) uint64 {
 	c.next++
 	req := c.next
 	o.Req = 1_000_000 + req // the client's id; the store must answer with its caller's
@@ -492,7 +492,7 @@ func (c *cluster) write(n *testNode, o wire.Op, a *answers, deadline time.Durati
 	return req
 }
 
-func (c *cluster) readIndex(n *testNode, shard base.ShardID, a *answers, deadline time.Duration) uint64 {
+func (c *cluster) readIndex(n *testNode, shard base.ShardID, a *responses, deadline time.Duration) uint64 {
 	c.next++
 	req := c.next
 	a.expect(req)
@@ -505,7 +505,7 @@ func (c *cluster) readIndex(n *testNode, shard base.ShardID, a *answers, deadlin
 
 // put writes at the leader and waits for the answer, which must be OK. If an election is running, put waits for its end:
 // Raft draws its timeouts at random, so no number of ticks rules out a split vote.
-func (c *cluster) put(shard base.ShardID, key, value string) wire.Answer {
+func (c *cluster) put(shard base.ShardID, key, value string) wire.Response {
 	c.t.Helper()
 	if c.leader(shard) == nil {
 		c.until("a leader for put "+key, func() bool { return c.leader(shard) != nil })
@@ -515,9 +515,9 @@ func (c *cluster) put(shard base.ShardID, key, value string) wire.Answer {
 }
 
 // putAt writes at a store and at a version of the shard, and waits for the answer, which must be OK.
-func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, value string) wire.Answer {
+func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, value string) wire.Response {
 	c.t.Helper()
-	a := newAnswers(c.t)
+	a := newResponses(c.t)
 	o := op(wire.OpPut, shard, key, value)
 	o.Version = version
 	req := c.write(n, o, a, 0)
@@ -532,7 +532,7 @@ func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, va
 // get reads linearizably at the leader, whoever that is by then.
 func (c *cluster) get(shard base.ShardID, key string) (value string, ok bool) {
 	c.t.Helper()
-	a := newAnswers(c.t)
+	a := newResponses(c.t)
 	var n *testNode
 	var req uint64
 	c.until("read index", func() bool {
@@ -560,17 +560,17 @@ func (c *cluster) local(n *testNode, shard base.ShardID, key string) (string, bo
 	c.t.Helper()
 	o := op(wire.OpGet, shard, key, "")
 	o.Version = version(n, shard)
-	var a wire.Answer
-	if _, err := wire.DecodeAnswer(n.store.Read(&o, nil), &a); err != nil {
+	var resp wire.Response
+	if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &resp); err != nil {
 		c.t.Fatal(err)
 	}
-	switch a.Code {
+	switch resp.Code {
 	case wire.OK:
-		return string(a.Payload), true
+		return string(resp.Payload), true
 	case wire.NotFound:
 		return "", false
 	}
-	c.t.Fatalf("get %s on %s: %s %s", key, n.id, a.Code, a.Payload)
+	c.t.Fatalf("get %s on %s: %s %s", key, n.id, resp.Code, resp.Payload)
 	return "", false
 }
 
@@ -603,7 +603,7 @@ const testPromise = 800 * time.Millisecond
 // newMonitor makes the Monitor of a store that is about to start.
 func (c *cluster) newMonitor(n *testNode) *liveness.Monitor {
 	cfg := liveness.Config{
-		Store: n.id, Incarnation: n.life, Promise: testPromise, MaxPromise: 4 * testPromise, Margin: 0.05, Interval: 100 * time.Millisecond, Clock: n,
+		Store: n.id, Incarnation: n.incarnation, Promise: testPromise, MaxPromise: 4 * testPromise, Margin: 0.05, Interval: 100 * time.Millisecond, Clock: n,
 		Healthy: func() bool { return n.eng.SyncAge() <= maxSyncAge },
 		Send: func(to base.StoreID, payload []byte) {
 			if !n.mute {
@@ -611,7 +611,7 @@ func (c *cluster) newMonitor(n *testNode) *liveness.Monitor {
 			}
 		},
 	}
-	if n.life > 1 {
+	if n.incarnation > 1 {
 		cfg.Recorded = max(testPromise, n.recorded)
 	}
 	if n.promise != 0 {
@@ -671,8 +671,8 @@ func (c *cluster) checkHolders() {
 	}
 }
 
-// beat gives every Monitor its turn, and what they say is heard.
-func (c *cluster) beat() {
+// heartbeat gives every Monitor its turn, and what they say is heard.
+func (c *cluster) heartbeat() {
 	if !c.live {
 		return
 	}

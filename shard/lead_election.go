@@ -35,10 +35,10 @@ const (
 	// rankTicks is the number of ticks between the turns of two followers. More ticks are added while the queue is
 	// long. An election takes one or two round trips and syncs.
 	rankTicks = 3
-	// campaignTries is how often a candidate without any answer asks again, once every campaignTicks. Together that is
+	// campaignAttempts is how often a candidate without any answer asks again, once every campaignTicks. Together that is
 	// about as long as the supports that two stores give a third one may end apart.
-	campaignTries = 5
-	campaignTicks = 2
+	campaignAttempts = 5
+	campaignTicks    = 2
 
 	never time.Duration = math.MaxInt64
 )
@@ -347,18 +347,18 @@ func (q *wakeQueue) mustWake(r *replica, store base.StoreID) bool {
 	last, commit := r.lastIndex(), r.commit.Load()
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if rid := base.ReplicaID(id); rid != r.id && r.storeOf(rid) == store {
-			s := rw.leading.stampOf(rid)
+			s := rw.leading.ackOf(rid)
 			lacks = lacks || s.epoch != held.Epoch || s.commit != commit || pr.Match != last
 		}
 	})
 	return lacks
 }
 
-// stampOf returns the last lease stamp of a follower, or the zero value if there is none.
-func (ld *leading) stampOf(id base.ReplicaID) (s followerStamp) {
-	for i := range ld.stamps {
-		if ld.stamps[i].replica == id {
-			return ld.stamps[i]
+// ackOf returns the last lease stamp of a follower, or the zero value if there is none.
+func (ld *leading) ackOf(id base.ReplicaID) (s followerAck) {
+	for i := range ld.acks {
+		if ld.acks[i].replica == id {
+			return ld.acks[i]
 		}
 	}
 	return s
@@ -396,7 +396,7 @@ func (q *wakeQueue) startCampaign(r *replica) {
 		return
 	}
 	if w.store.live != nil {
-		rw.retries, rw.retryIn, rw.deferring = campaignTries, 1, 0
+		rw.retries, rw.retryIn, rw.deferring = campaignAttempts, 1, 0
 	}
 	_ = rw.rn.Campaign() // fails only for what raft logs: not promotable, conf change pending
 }

@@ -395,7 +395,7 @@ func TestAGroupOfOneVoterNeedNotKeepQuiet(t *testing.T) {
 func TestAStoreWithAStalledDiskLosesItsSupportAndItsLeases(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	release := c.holdSyncs(lead)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
 	lead.untilStalled()
@@ -534,7 +534,7 @@ func TestAReleaseStandsWhileTheLeadersLastMessagesWaitForTheDisk(t *testing.T) {
 	c, lead := liveShard(t, func(cfg *Config) { cfg.ElectionTick = 60 })
 	two, term := c.nodes[2], c.termOf(lead, 7)
 	release := c.holdSyncs(two)
-	c.write(lead, op(wire.OpPut, 7, "b", "1"), newAnswers(t), time.Hour)
+	c.write(lead, op(wire.OpPut, 7, "b", "1"), newResponses(t), time.Hour)
 	c.drain()
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 2 })
 	two.store.onReleased(1, []liveness.Group{{Shard: 7, Term: term}})
@@ -702,7 +702,7 @@ func TestIdleShardsKeepTheirLeadersWithoutProcessorTime(t *testing.T) {
 		c.each(func(n *testNode) {
 			s := &starved{Store: n.store, n: n}
 			at := c.net.Node(n.id, s)
-			at.SetIncarnation(n.life)
+			at.SetIncarnation(n.incarnation)
 			n.sender.(*lateSender).to = at
 			slow[n.id] = s
 		})
@@ -799,7 +799,7 @@ func TestACampaignDoesNotLoadTheBacklogButHeedsItsChanges(t *testing.T) {
 func TestALeaderWithALeaseWaitsLongerForItsQuorum(t *testing.T) {
 	c, lead, tick := steadyShard(t)
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 })
-	c.write(lead, op(wire.OpPut, 7, "a", "1"), newAnswers(t), 0)
+	c.write(lead, op(wire.OpPut, 7, "a", "1"), newResponses(t), 0)
 	leadsAfter := func(elections int) bool {
 		for range elections * lead.store.cfg.ElectionTick {
 			tick()

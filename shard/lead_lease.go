@@ -86,8 +86,8 @@ func (r *replica) leaseAt(now time.Duration) *lease {
 	return nil
 }
 
-// followerStamp is the latest lease stamp of one follower in the term that this replica leads.
-type followerStamp struct {
+// followerAck is the latest lease stamp of one follower in the term that this replica leads.
+type followerAck struct {
 	replica base.ReplicaID
 	epoch   uint64        // 0: none yet
 	commit  uint64        // what it knew to be committed
@@ -98,7 +98,7 @@ type followerStamp struct {
 type leading struct {
 	term    uint64
 	first   uint64 // index of the first entry of the term; not 0 while this replica leads
-	stamps  []followerStamp
+	acks    []followerAck
 	repairs bool   // the newest learner was added with ReplicaChange.Repair
 	gaveUp  bool   // no lease for the rest of the term (V4)
 	again   bool   // another transfer was tried since
@@ -112,34 +112,34 @@ type leading struct {
 	replicated   bool   // they have the whole log
 	trailing     bool   // except for a follower on a store that may not lead
 	remindedAt   uint16 // the turn of the last heartbeat for such a follower; it wraps around
-	unanswered   int32  // ticks without responses of a quorum; see postponesQuorumCheck
+	silentTicks  int32  // ticks without responses of a quorum; see postponesQuorumCheck
 
 	confIndex uint64      // of the last conf change that it proposed; the next leader may overwrite that entry
 	joint     *jointState // nil unless the configuration is joint
 	thaw      *thawing    // its progress in ending a freeze
 }
 
-// takeStamp records that a follower has answered, and the lease grant that the answer carries.
-func (w *worker) takeStamp(r *replica, m *inMessage) {
+// takeLeaseAck records that a follower has answered, and the lease grant that the answer carries.
+func (w *worker) takeLeaseAck(r *replica, m *inMessage) {
 	ld := &r.worker.leading
 	if ld.first == 0 || m.msg.Term != ld.term {
 		return
 	}
 	id := base.ReplicaID(m.msg.From)
-	at := slices.IndexFunc(ld.stamps, func(s followerStamp) bool { return s.replica == id })
+	at := slices.IndexFunc(ld.acks, func(s followerAck) bool { return s.replica == id })
 	if at < 0 {
-		ld.stamps = append(ld.stamps, followerStamp{replica: id})
-		at = len(ld.stamps) - 1
+		ld.acks = append(ld.acks, followerAck{replica: id})
+		at = len(ld.acks) - 1
 	}
-	s := &ld.stamps[at]
+	s := &ld.acks[at]
 	s.heard = w.now
 	switch {
-	case m.stamp.Epoch < s.epoch:
+	case m.ack.Epoch < s.epoch:
 		return // overtaken on its way, or none
-	case m.stamp.Epoch > s.epoch:
-		s.epoch, s.commit = m.stamp.Epoch, m.stamp.Commit
+	case m.ack.Epoch > s.epoch:
+		s.epoch, s.commit = m.ack.Epoch, m.ack.Commit
 	default:
-		s.commit = max(s.commit, m.stamp.Commit)
+		s.commit = max(s.commit, m.ack.Commit)
 	}
 	if s.epoch != 0 && votes(r.worker.conf, uint64(id)) && !r.counts(m.store, s.epoch) {
 		w.publishLease(r)
@@ -176,14 +176,14 @@ func (w *worker) publishLease(r *replica) {
 		if base.ReplicaID(id) == r.id || pr.Match < ld.first {
 			return // it may not have this leader's log yet
 		}
-		at := slices.IndexFunc(ld.stamps, func(s followerStamp) bool { return s.replica == base.ReplicaID(id) })
+		at := slices.IndexFunc(ld.acks, func(s followerAck) bool { return s.replica == base.ReplicaID(id) })
 		store := r.storeOf(base.ReplicaID(id))
 		if at < 0 || store == 0 {
 			return
 		}
 		for i, half := range [2][]uint64{rw.conf.Voters, rw.conf.VotersOutgoing} {
 			if slices.Contains(half, id) {
-				l.halves[i].others = append(l.halves[i].others, leaseVoter{store, ld.stamps[at].epoch})
+				l.halves[i].others = append(l.halves[i].others, leaseVoter{store, ld.acks[at].epoch})
 			}
 		}
 	})
@@ -266,7 +266,7 @@ func (r *replica) isActive(id uint64, pr *tracker.Progress, now time.Duration) b
 		return pr.RecentActive
 	}
 	cfg, ld, store := &r.store.cfg, &r.worker.leading, r.storeOf(base.ReplicaID(id))
-	silence := now - ld.stampOf(base.ReplicaID(id)).heard
+	silence := now - ld.ackOf(base.ReplicaID(id)).heard
 	if s := r.store.live.Held(store); s != nil && s.Until > now {
 		return !ld.trailing || silence <= 2*remindTicks*cfg.Tick || !r.store.admissions.isWeak(store)
 	}
@@ -383,14 +383,14 @@ func (w *worker) announce(r *replica, old *leadership, l leadership) {
 	s.changes.markUrgent(r)
 	lost := old.leads && (!l.leads || l.term != old.term)
 	if lost {
-		a := r.notLeader()
-		if t := r.worker.transfer; a.Arg == 0 && t != nil && t.started {
-			a.Arg = uint64(t.to) // the election is on, and this is who called it
+		resp := r.notLeader()
+		if t := r.worker.transfer; resp.Arg == 0 && t != nil && t.started {
+			resp.Arg = uint64(t.to) // the election is on, and this is who called it
 		}
-		r.refuseReads(a)
+		r.refuseReads(resp)
 		r.worker.loseTracked(r)
 		if !l.leads { // leading again at another term, queued writes are as good as new
-			r.refuseWrites(a)
+			r.refuseWrites(resp)
 		}
 	}
 	if old.leads != l.leads {
@@ -485,7 +485,7 @@ func (w *worker) afterStep(r *replica, m *inMessage) {
 	case fromLeader(t):
 		w.grantLease(r, m)
 	case t == raftpb.MsgAppResp || t == raftpb.MsgHeartbeatResp:
-		w.takeStamp(r, m)
+		w.takeLeaseAck(r, m)
 	case t == raftpb.MsgPreVoteResp && m.msg.Reject:
 		w.queue.stopRetrying(r, m)
 	case t == raftpb.MsgPreVoteResp && m.msg.Term > r.worker.term:
@@ -530,9 +530,9 @@ func (w *worker) grantLease(r *replica, m *inMessage) {
 	}
 }
 
-// leaseStamp returns the stamp of an answer to a leader: the epoch of the lease grant, if it was given to that leader.
+// leaseAck returns the stamp of an answer to a leader: the epoch of the lease grant, if it was given to that leader.
 // It is computed when the message leaves, after the sync that the answer waits for.
-func (w *worker) leaseStamp(r *replica, m *raftpb.Message, to base.StoreID) (s raftwire.Stamp) {
+func (w *worker) leaseAck(r *replica, m *raftpb.Message, to base.StoreID) (s raftwire.LeaseAck) {
 	if w.store.live == nil || m.Type != raftpb.MsgAppResp && m.Type != raftpb.MsgHeartbeatResp {
 		return s
 	}
@@ -544,7 +544,7 @@ func (w *worker) leaseStamp(r *replica, m *raftpb.Message, to base.StoreID) (s r
 	if st.Term != p.term {
 		return s // it has moved on within this step
 	}
-	return raftwire.Stamp{Epoch: p.epoch, Commit: st.Commit}
+	return raftwire.LeaseAck{Epoch: p.epoch, Commit: st.Commit}
 }
 
 // inheritGrant takes over the lease grant of the replica object whose place this one takes. The worker calls it after

@@ -35,7 +35,7 @@ func (c *cluster) moveLeadership(from *testNode, shard base.ShardID, to base.Sto
 // value, and the leader a later one with the old value.
 func TestReadersAtTheLeaderKnowACommitBeforeFollowersDo(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, time.Hour)
 	lead.store.pool.Poll(0)
 	lead.syncsDone()
@@ -144,7 +144,7 @@ func TestALeaseOfALaterTermDoesNotConfirmAnEarlierRead(t *testing.T) {
 func TestALapsedLeaseConfirmsNoReadIndex(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.clock.now.Add(int64(2 * time.Second)) // the process stood still, and another replica may lead
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.readIndex(lead, 7, a, time.Minute)
 	if ans, ok := a.of(req); ok && ans.Code == wire.OK {
 		t.Error("a read index is confirmed by a lease that is over")
@@ -154,12 +154,12 @@ func TestALapsedLeaseConfirmsNoReadIndex(t *testing.T) {
 
 // A follower's answer may wait for its disk while its support of the leader's store lapses and begins anew. In between it was
 // free to vote, so the answer must not carry the new epoch.
-func TestAnAnswerCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
+func TestAResponseCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 	c, lead := liveShard(t, func(cfg *Config) { cfg.ElectionTick = 60 })
 	two := c.nodes[2]
 	old := two.live.Epoch(1, two.Boot())
 	release := c.holdSyncs(two)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "b", "1"), a, time.Hour)
 	c.drain() // the entry stands in the log of store 2, whose sync hangs
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 2 })
@@ -175,12 +175,12 @@ func TestAnAnswerCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 	if now == 0 || now == old {
 		t.Fatalf("epochs %d and %d: want a new one", old, now)
 	}
-	answers := 0
+	responses := 0
 	two.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if m := &msgs[i]; m.Msg.Type == raftpb.MsgAppResp && m.ToStore == 1 {
-				answers++
-				if m.Stamp.Epoch == now {
+				responses++
+				if m.LeaseAck.Epoch == now {
 					t.Errorf("an answer to a message of epoch %d has the stamp of epoch %d", old, now)
 				}
 			}
@@ -188,7 +188,7 @@ func TestAnAnswerCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 	})
 	release()
 	two.syncsDone()
-	if answers == 0 {
+	if responses == 0 {
 		t.Fatal("no answer has left")
 	}
 	two.tap(nil)
@@ -397,14 +397,14 @@ func TestOnlyAppliedConfirmationsProveAnAge(t *testing.T) {
 	}
 }
 
-func TestTheAgeOfAReadIndexCountsFromItsQuestion(t *testing.T) {
+func TestTheAgeOfAReadIndexCountsFromItsRequest(t *testing.T) {
 	c := newLeaselessCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	_, r := lead.on()
 	r.followerReads.fresh.Store(nil)
-	a := newAnswers(t)
+	a := newResponses(t)
 	asked := lead.Boot()
 	c.readIndex(lead, 7, a, time.Minute)
 	lead.passes() // the question has left

@@ -15,7 +15,7 @@ import (
 )
 
 // readNow reads by a lease; ok is false if that is not possible.
-func (c *cluster) readNow(n *testNode, shard base.ShardID, key string) (a wire.Answer, ok bool) {
+func (c *cluster) readNow(n *testNode, shard base.ShardID, key string) (resp wire.Response, ok bool) {
 	c.t.Helper()
 	o := op(wire.OpGet, shard, key, "")
 	o.Version = version(n, shard)
@@ -24,12 +24,12 @@ func (c *cluster) readNow(n *testNode, shard base.ShardID, key string) (a wire.A
 		if string(out) != "before" {
 			c.t.Fatalf("a read that was not possible left %q", out)
 		}
-		return a, false
+		return resp, false
 	}
-	if _, err := wire.DecodeAnswer(out[len("before"):], &a); err != nil {
+	if _, err := wire.DecodeResponse(out[len("before"):], &resp); err != nil {
 		c.t.Fatal(err)
 	}
-	return a, true
+	return resp, true
 }
 
 // leased waits until a shard has a leader that reads by its lease.
@@ -48,9 +48,9 @@ func (c *cluster) leased(shard base.ShardID) (n *testNode) {
 // mustReadNow reads a key by the leader's lease.
 func (c *cluster) mustReadNow(n *testNode, shard base.ShardID, key, want string) {
 	c.t.Helper()
-	a, ok := c.readNow(n, shard, key)
-	if !ok || a.Code != wire.OK || string(a.Payload) != want {
-		c.t.Fatalf("%s on %s: %t, %s %q, want %q", key, n.id, ok, a.Code, a.Payload, want)
+	resp, ok := c.readNow(n, shard, key)
+	if !ok || resp.Code != wire.OK || string(resp.Payload) != want {
+		c.t.Fatalf("%s on %s: %t, %s %q, want %q", key, n.id, ok, resp.Code, resp.Payload, want)
 	}
 }
 
@@ -84,10 +84,10 @@ func TestALeaderWithALeaseReadsAloneAndAtOnce(t *testing.T) {
 	sent := 0
 	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) { sent += len(msgs) })
 	c.mustReadNow(lead, 7, "a", "1")
-	if a, ok := c.readNow(lead, 7, "absent"); !ok || a.Code != wire.NotFound {
-		t.Fatalf("absent: %t %s", ok, a.Code)
+	if resp, ok := c.readNow(lead, 7, "absent"); !ok || resp.Code != wire.NotFound {
+		t.Fatalf("absent: %t %s", ok, resp.Code)
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.readIndex(lead, 7, a, 0)
 	if ans, ok := a.of(req); !ok || ans.Code != wire.OK {
 		t.Fatalf("a read index under a lease was not answered at once: %t %s", ok, ans.Code)
@@ -151,7 +151,7 @@ func TestFollowersOfASupportedStoreNeverCampaign(t *testing.T) {
 	for range 50 {
 		c.clock.now.Add(int64(100 * time.Millisecond))
 		lead.live.Tick(lead.Boot())
-		c.beat()
+		c.heartbeat()
 		c.each(func(n *testNode) { n.store.tick(true) })
 		c.settle()
 	}
@@ -166,7 +166,7 @@ func TestFollowersOfASupportedStoreNeverCampaign(t *testing.T) {
 }
 
 // Rule V2.
-func TestAnAnswerGivenUnderAnEarlierEpochDoesNotCount(t *testing.T) {
+func TestAResponseGivenUnderAnEarlierEpochDoesNotCount(t *testing.T) {
 	c, lead := liveShard(t, func(cfg *Config) { cfg.ElectionTick = 60 })
 	old := map[base.StoreID]uint64{}
 	for _, id := range []base.StoreID{2, 3} {
@@ -349,7 +349,7 @@ func TestAnOnlyVoterRegainsItsLeaseAfterAFailedTransfer(t *testing.T) {
 func TestAReadWaitsForTheCommitIndexThatIsKnownWhenItArrives(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	lead.lazy = true // apply stands still there
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.until("committed", func() bool {
 		r := lead.store.replicas.lookup(7)
@@ -387,7 +387,7 @@ func TestALeaderSlowToApplyASplitDoesNotReadWhatItGaveAway(t *testing.T) {
 		}
 		return right() != nil
 	})
-	a := newAnswers(t)
+	a := newResponses(t)
 	o := op(wire.OpPut, 8, "x", "new")
 	o.Version = version(right(), 8)
 	req := c.write(right(), o, a, 0)
@@ -652,10 +652,10 @@ func (n *testNode) state() raft.StateType {
 }
 
 // Rule V2.
-func TestOnlyStampsOfTheTermCountAndNoneReplacesALaterOne(t *testing.T) {
+func TestOnlyLeaseAcksOfTheTermCountAndNoneReplacesALaterOne(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	_, r := lead.on()
-	was, term := r.worker.leading.stampOf(3), c.termOf(lead, 7)
+	was, term := r.worker.leading.ackOf(3), c.termOf(lead, 7)
 	for what, tc := range map[string]struct{ term, epoch, commit uint64 }{
 		"a later epoch in the term before": {term - 1, was.epoch + 1, was.commit},
 		"the same, and commit index":       {term - 1, was.epoch, was.commit + 1},
@@ -664,24 +664,24 @@ func TestOnlyStampsOfTheTermCountAndNoneReplacesALaterOne(t *testing.T) {
 		"an earlier commit index":          {term, was.epoch, was.commit - 1},
 	} {
 		m := msgBetween(7, 3, 1, raftpb.Message{Type: raftpb.MsgHeartbeatResp, Term: tc.term})
-		m.Stamp = raftwire.Stamp{Epoch: tc.epoch, Commit: tc.commit}
+		m.LeaseAck = raftwire.LeaseAck{Epoch: tc.epoch, Commit: tc.commit}
 		lead.store.Step([]raftwire.RaftMessage{m})
 		lead.passes()
-		if got := r.worker.leading.stampOf(3); got.epoch != was.epoch || got.commit != was.commit {
+		if got := r.worker.leading.ackOf(3); got.epoch != was.epoch || got.commit != was.commit {
 			t.Fatalf("%s: %+v, was %+v", what, got, was)
 		}
 	}
 }
 
 // Rule V2.
-func TestALeaseStampGoesToTheLeaderOfItsTermAlone(t *testing.T) {
+func TestALeaseAckGoesToTheLeaderOfItsTermAlone(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
 	w, r := two.on()
 	p, term := r.grant.Load(), c.termOf(lead, 7)
-	stamp := func(to base.StoreID, m raftpb.Message) uint64 { return w.leaseStamp(r, &m, to).Epoch }
+	timestamp := func(to base.StoreID, m raftpb.Message) uint64 { return w.leaseAck(r, &m, to).Epoch }
 	good := raftpb.Message{Type: raftpb.MsgAppResp, To: 1, Term: term}
-	if got := stamp(1, good); got != p.epoch || got == 0 {
+	if got := timestamp(1, good); got != p.epoch || got == 0 {
 		t.Fatalf("stamp of %x, promised under %x", got, p.epoch)
 	}
 	later, other, vote := good, good, good
@@ -689,10 +689,10 @@ func TestALeaseStampGoesToTheLeaderOfItsTermAlone(t *testing.T) {
 	other.To = 3
 	vote.Type = raftpb.MsgVoteResp
 	for what, got := range map[string]uint64{
-		"a later term":    stamp(1, later),
-		"another replica": stamp(1, other),
-		"another store":   stamp(3, good),
-		"a vote":          stamp(1, vote),
+		"a later term":    timestamp(1, later),
+		"another replica": timestamp(1, other),
+		"another store":   timestamp(3, good),
+		"a vote":          timestamp(1, vote),
 	} {
 		if got != 0 {
 			t.Errorf("%s: stamp of %x", what, got)
@@ -701,7 +701,7 @@ func TestALeaseStampGoesToTheLeaderOfItsTermAlone(t *testing.T) {
 	// What was to be said in the old term is no promise once raft has moved on.
 	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 1})})
 	two.passes()
-	if got := stamp(1, good); got != 0 || r.grant.Load() != p {
+	if got := timestamp(1, good); got != 0 || r.grant.Load() != p {
 		t.Errorf("stamp of %x in term %d", got, c.termOf(two, 7))
 	}
 }
@@ -713,10 +713,10 @@ func TestWhatKeepsALeaderAwake(t *testing.T) {
 	w, r := lead.on()
 	rw := &r.worker
 	rests := func() bool { return w.maySkipTicks(r) && w.mayQuiesce(r) }
-	third := func() *followerStamp {
-		for i := range rw.leading.stamps {
-			if rw.leading.stamps[i].replica == 3 {
-				return &rw.leading.stamps[i]
+	third := func() *followerAck {
+		for i := range rw.leading.acks {
+			if rw.leading.acks[i].replica == 3 {
+				return &rw.leading.acks[i]
 			}
 		}
 		t.Fatal("no stamp")
@@ -898,10 +898,10 @@ func TestACandidateThatNobodyAnswersAsksAgain(t *testing.T) {
 	})
 	c.crash(lead, 100)
 	c.until("it stands", func() bool { return asked > 0 })
-	for range campaignTries * campaignTicks { // less than raft itself would wait
+	for range campaignAttempts * campaignTicks { // less than raft itself would wait
 		c.tick()
 	}
-	if asked < campaignTries {
+	if asked < campaignAttempts {
 		t.Fatalf("%d questions", asked)
 	}
 }
@@ -916,7 +916,7 @@ func TestOfTwoCandidatesThatAreEqualOneYields(t *testing.T) {
 		c.crash(lead, 100)
 		c.until("it stands", func() bool { return n.state() == raft.StatePreCandidate })
 		w, r := n.on()
-		r.worker.retries = campaignTries
+		r.worker.retries = campaignAttempts
 		_, last := r.worker.log.Bounds()
 		term, err := r.worker.log.Term(last)
 		if err != nil {

@@ -106,7 +106,7 @@ func (q *wakeQueue) hasFinished(s startedWake) bool {
 		return false
 	}
 	held := q.w.store.live.Held(s.follower)
-	return held == nil || held.Until <= now || slices.ContainsFunc(r.worker.leading.stamps, func(f followerStamp) bool {
+	return held == nil || held.Until <= now || slices.ContainsFunc(r.worker.leading.acks, func(f followerAck) bool {
 		return f.epoch == held.Epoch && r.storeOf(f.replica) == s.follower
 	})
 }

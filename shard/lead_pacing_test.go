@@ -62,7 +62,7 @@ func TestTheElectionsThatRequestsWaitForGoFirst(t *testing.T) {
 			}
 		}
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	write := c.write(two, op(wire.OpPut, wanted[1], fmt.Sprintf("%04d", wanted[1]-ids[0]), "x"), a, 0)
 	for _, req := range []uint64{write, c.readIndex(two, wanted[2], a, 0)} {
 		if got, ok := a.of(req); !ok || got.Code != wire.NotLeader || got.Arg != 0 {

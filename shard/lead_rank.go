@@ -40,6 +40,6 @@ func (s *Store) hasBetterVoter(d *base.Descriptor, than base.StoreID, fit func(b
 	return slices.ContainsFunc(d.Replicas, func(rep base.ReplicaDesc) bool {
 		stays := rep.Role == base.RoleVoter || rep.Role == base.RoleIncoming
 		counts := stays && rep.Store != s.cfg.Store && (fit == nil || fit(rep.Store))
-		return counts && s.LeaderRank(d, rep.Store).Better(rank) && s.answers(rep.Store)
+		return counts && s.LeaderRank(d, rep.Store).Better(rank) && s.responds(rep.Store)
 	})
 }

@@ -66,12 +66,12 @@ func (w *worker) postponesQuorumCheck(r *replica, ticks int) bool {
 	ld, timeout := &r.worker.leading, int32(w.store.cfg.ElectionTick)
 	isNew := r.commit.Load() < ld.first
 	if w.store.live == nil || r.mostVotersResponded() || r.leaseAt(w.now) == nil && (!isNew || !w.queue.hasLiveQuorum(r)) {
-		ld.unanswered = 0
+		ld.silentTicks = 0
 		return false
 	}
-	ld.unanswered += int32(ticks)
-	pauses := timeout/2 < ld.unanswered && ld.unanswered <= timeout/2+graceElections*timeout
-	if pauses && isNew && int(ld.unanswered)%w.store.cfg.HeartbeatTick < ticks { // its first messages may only have been lost
+	ld.silentTicks += int32(ticks)
+	pauses := timeout/2 < ld.silentTicks && ld.silentTicks <= timeout/2+graceElections*timeout
+	if pauses && isNew && int(ld.silentTicks)%w.store.cfg.HeartbeatTick < ticks { // its first messages may only have been lost
 		for _, p := range r.worker.peers {
 			w.heartbeatNow(r, p.store)
 		}

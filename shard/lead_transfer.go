@@ -313,20 +313,20 @@ const (
 const (
 	// handOverAtOnce is how many leaderships are transferred at the same time.
 	handOverAtOnce = 64
-	// handOverTries is how often the transfer of one leadership is tried.
-	handOverTries = 3
+	// handOverAttempts is how often the transfer of one leadership is tried.
+	handOverAttempts = 3
 )
 
 // handOver is a running HandOver.
 type handOver struct {
-	s     *Store
-	todo  []base.ShardID
-	tries map[base.ShardID]int
-	stuck map[base.ShardID]error // the last reason why one did not move
-	alone map[base.ShardID]bool  // no other store has a voter
-	ch    chan handedOver
-	open  int
-	moved int
+	s        *Store
+	todo     []base.ShardID
+	attempts map[base.ShardID]int
+	stuck    map[base.ShardID]error // the last reason why one did not move
+	alone    map[base.ShardID]bool  // no other store has a voter
+	ch       chan handedOver
+	open     int
+	moved    int
 }
 
 type handedOver struct {
@@ -339,7 +339,7 @@ type handedOver struct {
 // ctx's error.
 func (s *Store) HandOver(ctx context.Context) (moved int, err error) {
 	h := &handOver{
-		s: s, tries: make(map[base.ShardID]int), stuck: make(map[base.ShardID]error),
+		s: s, attempts: make(map[base.ShardID]int), stuck: make(map[base.ShardID]error),
 		alone: make(map[base.ShardID]bool), ch: make(chan handedOver, handOverAtOnce),
 	}
 	for h.fill() {
@@ -383,7 +383,7 @@ func (h *handOver) fill() bool {
 		}
 	}
 	for id, r := range h.s.replicas.byShard {
-		if r.lead.Load().leads && !h.alone[id] && h.tries[id] < handOverTries {
+		if r.lead.Load().leads && !h.alone[id] && h.attempts[id] < handOverAttempts {
 			h.todo = append(h.todo, id)
 		}
 	}
@@ -392,7 +392,7 @@ func (h *handOver) fill() bool {
 }
 
 func (h *handOver) start(id base.ShardID) {
-	h.tries[id]++
+	h.attempts[id]++
 	req := transferRequest{done: func(_ uint64, err error) { h.ch <- handedOver{id, err} }}
 	// If this fails, the replica takes no requests or is gone, and does not lead any more either.
 	if h.s.queueTransfer(id, req) == nil {

@@ -93,7 +93,7 @@ func TestWritesDuringATransferThatIsLostGoOnAfterwards(t *testing.T) {
 	c.nodes[to].filter(func(*raftwire.RaftMessage) bool { return false }) // hears everything, says nothing
 	ch := c.transfer(lead, 7, to)
 	c.drain()
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(lead, op(wire.OpPut, 7, "k", "v"), a, time.Hour)
 	res := c.outcome(ch)
 	if res.err == nil {
@@ -291,7 +291,7 @@ func TestAStoreWithAStalledDiskRefusesWritesAtOnce(t *testing.T) {
 	c.put(7, "a", "1")
 	n := c.leader(7)
 	release := c.holdSyncs(n)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(n, op(wire.OpPut, 7, "a", "2"), a, time.Hour) // its sync is the one that hangs
 	c.drain()
 	n.untilStalled()
@@ -310,7 +310,7 @@ func TestAStoreWithAStalledDiskRefusesWritesAtOnce(t *testing.T) {
 }
 
 // stall makes the disk of a store stand still, with a write of a shard under way, until the store has noticed.
-func (c *cluster) stall(n *testNode, write wire.Op, a *answers) (req uint64, release func()) {
+func (c *cluster) stall(n *testNode, write wire.Op, a *responses) (req uint64, release func()) {
 	release = c.holdSyncs(n)
 	req = c.write(n, write, a, time.Hour)
 	c.drain()
@@ -345,7 +345,7 @@ func TestAStalledStoreHandsItsLeadershipsOver(t *testing.T) {
 						c.untilAsleep(id)
 					}
 				}
-				a := newAnswers(t)
+				a := newResponses(t)
 				open, release := c.stall(n, op(wire.OpPut, 10, key(0), "2"), a)
 				queued := c.write(n, op(wire.OpPut, 10, key(0), "3"), a, time.Hour) // behind the Ready that hangs
 				ticks := 0
@@ -388,7 +388,7 @@ func TestALeadershipThatWasGivenAwayInVainEndsWithTheStall(t *testing.T) {
 		c.ticks(10)
 		c.create(desc(7, "", "", 1, 2, 3))
 		c.put(7, "a", "1")
-		n, a := c.leader(7), newAnswers(t)
+		n, a := c.leader(7), newResponses(t)
 		term := c.termOf(n, 7)
 		_, release := c.stall(n, op(wire.OpPut, 7, "a", "2"), a)
 		n.filter(func(*raftwire.RaftMessage) bool { return false })
@@ -412,7 +412,7 @@ func TestWritesAtALeaderThatIsCutOffEndSoonAfterItStepsDown(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
-	n, a := c.leader(7), newAnswers(t)
+	n, a := c.leader(7), newResponses(t)
 	c.net.Isolate(n.id)
 	req := c.write(n, op(wire.OpPut, 7, "a", "2"), a, time.Hour)
 	r := n.store.replicas.lookup(7)
@@ -437,7 +437,7 @@ func TestLeadershipsStayWhereAllDisksStandStill(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
-	n, a := c.leader(7), newAnswers(t)
+	n, a := c.leader(7), newResponses(t)
 	term := c.termOf(n, 7)
 	var release []func()
 	c.each(func(n *testNode) { release = append(release, c.holdSyncs(n)) })
@@ -448,7 +448,7 @@ func TestLeadershipsStayWhereAllDisksStandStill(t *testing.T) {
 	})
 	for range 3 {
 		c.clock.now.Add(int64(n.store.cfg.Tick))
-		c.beat()
+		c.heartbeat()
 		c.each(func(n *testNode) { n.store.tick(true) })
 		c.drain()
 	}

@@ -303,10 +303,10 @@ func (w *worker) tryPark(r *replica) bool {
 	if !r.in.parking.Load() {
 		return false
 	}
-	if !r.applyQueue.atRest() {
+	if !r.applyQueue.isIdle() {
 		r.applyQueue.wakeWorker.Store(true) // apply wakes us
 		r.applyDeferred()
-		if !r.applyQueue.atRest() {
+		if !r.applyQueue.isIdle() {
 			return true
 		}
 	}
@@ -420,8 +420,8 @@ func (l *lifecycle) publishLocked(r, old *replica, reason string) {
 // kept. Commit: one synced batch with the whole first state. Publish: requests and messages find the replica. After a
 // crash between Commit and Publish boot finds the replica, and a repeated Create finds it done.
 
-// initialStamp is the version of a shard's first data, the same on every replica.
-const initialStamp = 1
+// initialTimestamp is the version of a shard's first data, the same on every replica.
+const initialTimestamp = 1
 
 // Create creates this store's replica of a new shard on stable storage, with data as its first rows. Their routing keys
 // must be inside the range. Create is idempotent: a replica that exists under the id that d gives this store is left as
@@ -530,9 +530,9 @@ func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists b
 // commitCreation writes the first state. It keeps the term and the vote of an uninitialised replica.
 func (l *lifecycle) commitCreation(c *creation) {
 	name := base.ReplicaName(c.desc.Shard, c.id)
-	st := (&engine.SplitRight{Desc: c.desc, Replica: c.id, Stamp: initialStamp}).State() // as CreateReplica writes it
+	st := (&engine.SplitRight{Desc: c.desc, Replica: c.id, Timestamp: initialTimestamp}).State() // as CreateReplica writes it
 	b := l.store.engine.NewBatch()
-	b.CreateReplica(c.desc, c.id, initialStamp, c.data)
+	b.CreateReplica(c.desc, c.id, initialTimestamp, c.data)
 	if c.replaces != nil {
 		if c.replaces.worker.rn == nil {
 			b.Close()

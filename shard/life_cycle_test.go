@@ -191,8 +191,8 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 	c.step(n, vote(9, 1, 4, 2, 1, 6)) // creates
 	sent := n.sentBy()
 	c.step(n, vote(9, 1, 4, 2, 1, 6))
-	for life := range 3 {
-		if life > 0 {
+	for incarnation := range 3 {
+		if incarnation > 0 {
 			c.crash(n, 0)
 			c.start(n)
 			sent = n.sentBy()
@@ -202,9 +202,9 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 		// What would follow on nothing, and what would be committed in nothing.
 		app := message(raftpb.MsgApp, 9, 1, 4, 2, 1, 6)
 		app.Msg.Entries = []raftpb.Entry{{Index: 1, Term: 6}}
-		beat := message(raftpb.MsgHeartbeat, 9, 1, 4, 2, 1, 6)
-		beat.Msg.Commit = 12
-		c.step(n, app, beat)
+		heartbeat := message(raftpb.MsgHeartbeat, 9, 1, 4, 2, 1, 6)
+		heartbeat.Msg.Commit = 12
+		c.step(n, app, heartbeat)
 		c.ticks(40)
 		for _, m := range *sent {
 			if m.Msg.Type == raftpb.MsgVote || m.Msg.Type == raftpb.MsgPreVote {
@@ -219,10 +219,10 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 			t.Fatalf("replica %v, faults %v", r, n.faults)
 		}
 		if hs := r.worker.rn.BasicStatus().HardState; hs.Term != 6 || hs.Vote != 1 || hs.Commit != 0 {
-			t.Fatalf("life %d: hard state %+v", life, hs)
+			t.Fatalf("life %d: hard state %+v", incarnation, hs)
 		}
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(n, op(wire.OpPut, 9, "a", "1"), a, 0)
 	rd := c.readIndex(n, 9, a, 0)
 	for _, id := range []uint64{req, rd} {
@@ -231,8 +231,8 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 		}
 	}
 	o := op(wire.OpGet, 9, "a", "")
-	var ans wire.Answer
-	if _, err := wire.DecodeAnswer(n.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.ShardNotFound {
+	var ans wire.Response
+	if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.ShardNotFound {
 		t.Fatalf("read: %v %v", ans.Code, err)
 	}
 	if _, err := n.store.Progress(t.Context(), 9); !errors.As(err, new(*NotFoundError)) {
@@ -535,7 +535,7 @@ func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
 	c.settle()
 	lead := c.leader(7)
 	r := lead.store.replicas.lookup(7)
-	a := newAnswers(t)
+	a := newResponses(t)
 	parked := false
 	park := func() {
 		parked = false

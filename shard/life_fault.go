@@ -120,9 +120,9 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 	if old.leads {
 		s.metrics.leaders.Dec()
 	}
-	never, open := answerText(code, reason), answerText(wire.Ambiguous, reason)
-	if a := r.merged.Load(); a != nil {
-		never, open = *a, *a
+	never, open := textResponse(code, reason), textResponse(wire.Ambiguous, reason)
+	if resp := r.merged.Load(); resp != nil {
+		never, open = *resp, *resp
 	}
 	s.locks.close(r)
 	r.refuseWrites(never)
@@ -136,10 +136,10 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 		r.completeReads(c.reqs, never)
 	}
 	for _, p := range rw.unbound {
-		s.answerWrite(r, p, open)
+		s.respondToWrite(r, p, open)
 	}
 	for _, p := range rw.pending {
-		s.answerWrite(r, p, open)
+		s.respondToWrite(r, p, open)
 	}
 	rw.unbound, rw.pending = nil, nil
 	r.endMembership(err)
@@ -242,7 +242,7 @@ func (r *replica) contradicts(m *engine.SnapshotMeta) string {
 	a := &m.Applied
 	sums := d.Epoch.Version == m.Desc.Epoch.Version &&
 		(a.Stats.PutOps < st.Stats.PutOps || a.Stats.PutBytes < st.Stats.PutBytes || a.Stats.DeleteOps < st.Stats.DeleteOps)
-	if a.Term >= st.Term && a.Stamp >= st.Stamp && !sums {
+	if a.Term >= st.Term && a.Timestamp >= st.Timestamp && !sums {
 		return ""
 	}
 	return fmt.Sprintf("a Raft snapshot of %s at index %d lacks writes that this replica applied at index %d",

@@ -78,14 +78,14 @@ func TestASnapshotThatLacksWritesIsNotTaken(t *testing.T) {
 	}
 	later := same()
 	later.Applied.Index += 100
-	later.Applied.Stamp++
+	later.Applied.Timestamp++
 	later.Applied.Stats.PutOps++
 	if why := r.contradicts(later); why != "" {
 		t.Errorf("a later snapshot: %s", why)
 	}
 	for name, change := range map[string]func(m *engine.SnapshotMeta){
 		"term":  func(m *engine.SnapshotMeta) { m.Applied.Term-- },
-		"stamp": func(m *engine.SnapshotMeta) { m.Applied.Stamp-- },
+		"stamp": func(m *engine.SnapshotMeta) { m.Applied.Timestamp-- },
 		"sums":  func(m *engine.SnapshotMeta) { m.Applied.Stats.PutOps-- },
 	} {
 		m := same()
@@ -97,7 +97,7 @@ func TestASnapshotThatLacksWritesIsNotTaken(t *testing.T) {
 	}
 	m := same()
 	m.Applied.Index += 100
-	m.Applied.Stamp--
+	m.Applied.Timestamp--
 	if err := c.nodes[2].store.AcceptSnapshot(m); err == nil || !strings.Contains(err.Error(), base.KeptAside) {
 		t.Errorf("accepted: %v", err)
 	}
@@ -121,7 +121,7 @@ func TestForgottenAcknowledgementsAreNotCounted(t *testing.T) {
 	// Its heartbeats would tell the follower of a commit that it lacks: here the append comes first.
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgHeartbeat })
 	c.restore(follower, disk)
-	c.write(lead, op(wire.OpPut, 7, "d", "y"), newAnswers(t), 0)
+	c.write(lead, op(wire.OpPut, 7, "d", "y"), newResponses(t), 0)
 	c.until("the leader has noticed", func() bool { return len(told) > 0 })
 	if f := told[0]; f.Term != st.Term || f.Index < st.Commit || f.Shard != 7 {
 		t.Errorf("told %+v, the leader's term is %d, its commit %d", f, st.Term, st.Commit)
@@ -167,7 +167,7 @@ func TestAFollowerThatHasForgottenWritesElectsNobodyWithoutThem(t *testing.T) {
 	c.until("the follower has it", func() bool { v, _ := c.local(follower, 7, "c"); return v == "x" })
 	lead.filter(func(m *raftwire.RaftMessage) bool { return noticed.Load() || m.Msg.Type != raftpb.MsgHeartbeat })
 	c.restore(follower, disk)
-	c.write(lead, op(wire.OpPut, 7, "d", "y"), newAnswers(t), 0)
+	c.write(lead, op(wire.OpPut, 7, "d", "y"), newResponses(t), 0)
 	c.until("the leader has noticed", noticed.Load) // nobody is asked to look, and the leader is cut off from the third one
 	c.net.HealAll()
 	c.net.Cut(lead.id, third.id)
@@ -241,9 +241,9 @@ func TestAStoreStartsWithoutTheReplicasWhoseLogsAreDamaged(t *testing.T) {
 			data := append([]byte(nil), noise...)
 			data[0] = byte(i)
 			l.Append(b, []raftpb.Entry{{Index: engine.InitialIndex + 1, Term: engine.InitialTerm, Data: data}})
-			part := wire.Part{State: wire.PartCommitted, ID: wire.TxnID{7: 1}, Version: 1, Spans: []wire.Span{{Start: st.Desc.Start, End: st.Desc.End}}}
-			b.PutPart(st.Shard, apply.PartName(part.ID, 0), part.Encode())
-			st.Applied.Atomic.Parts = 1
+			participant := wire.Participant{State: wire.ParticipantCommitted, ID: wire.TxnID{7: 1}, Version: 1, Spans: []wire.Span{{Start: st.Desc.Start, End: st.Desc.End}}}
+			b.PutParticipant(st.Shard, apply.ParticipantName(participant.ID, 0), participant.Encode())
+			st.Applied.Atomic.Participants = 1
 			b.SetApplied(st.Shard, &st.Applied)
 		})
 	}
@@ -275,9 +275,9 @@ func TestAStoreStartsWithoutTheReplicasWhoseLogsAreDamaged(t *testing.T) {
 	}
 
 	stopped := 0
-	for life := range uint64(2) {
+	for incarnation := range uint64(2) {
 		e := open()
-		s, err := New(Config{Store: 1, Incarnation: life + 1, Engine: e, Sender: deafSender{}})
+		s, err := New(Config{Store: 1, Incarnation: incarnation + 1, Engine: e, Sender: deafSender{}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -294,12 +294,12 @@ func TestAStoreStartsWithoutTheReplicasWhoseLogsAreDamaged(t *testing.T) {
 				}
 			}
 		}
-		if n == 0 || n > shards/2 || life > 0 && n != stopped || n != s.Census().Faulted {
-			t.Errorf("start %d: %d of %d replicas have stopped, %d at the first", life, n, shards, stopped)
+		if n == 0 || n > shards/2 || incarnation > 0 && n != stopped || n != s.Census().Faulted {
+			t.Errorf("start %d: %d of %d replicas have stopped, %d at the first", incarnation, n, shards, stopped)
 		}
 		// The first try to load the replicas has failed half way, and must leave nothing behind.
-		if got := len(s.Parts()); got != shards-n {
-			t.Errorf("start %d: %d replicas have parts, want %d", life, got, shards-n)
+		if got := len(s.Participants()); got != shards-n {
+			t.Errorf("start %d: %d replicas have parts, want %d", incarnation, got, shards-n)
 		}
 		stopped = n
 		s.stop()

@@ -182,7 +182,7 @@ func TestALaggingLearnerIsNotPromoted(t *testing.T) {
 	c.nodes[3].filter(func(m *raftwire.RaftMessage) bool { // hears and acknowledges nothing, and seems alive
 		return m.Msg.Type != raftpb.MsgAppResp
 	})
-	a := newAnswers(t)
+	a := newResponses(t)
 	for range maxPromoteLag + 10 {
 		c.write(lead, op(wire.OpPut, 7, "k", "v"), a, time.Hour)
 	}
@@ -416,7 +416,7 @@ func TestABadConfContextIsRefusedAndALaterLayoutFaults(t *testing.T) {
 		return refused, unknown
 	}
 	add := confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}}
-	for name, mend := range map[string]func(*raftpb.ConfChangeV2){
+	for name, repair := range map[string]func(*raftpb.ConfChangeV2){
 		"none":               func(cc *raftpb.ConfChangeV2) { cc.Context = nil },
 		"cut":                func(cc *raftpb.ConfChangeV2) { cc.Context = cc.Context[:9] },
 		"a different change": func(cc *raftpb.ConfChangeV2) { cc.Changes[0].NodeID = 5 },
@@ -424,7 +424,7 @@ func TestABadConfContextIsRefusedAndALaterLayoutFaults(t *testing.T) {
 		"of more":            func(cc *raftpb.ConfChangeV2) { cc.Changes = nil },
 	} {
 		cc := add.change()
-		mend(&cc)
+		repair(&cc)
 		if refused, unknown := decide(cc); refused == nil || unknown != nil {
 			t.Errorf("context %s: refused %v, unknown %v", name, refused, unknown)
 		}
@@ -584,7 +584,7 @@ func TestALeaderThatIsNoVoterAnyMoreServesNobodyAndHandsOver(t *testing.T) {
 	if !r.worker.leads || r.lead.Load().leads {
 		t.Fatalf("raft leads %t, published %t", r.worker.leads, r.lead.Load().leads)
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	for _, req := range []uint64{
 		c.write(n, op(wire.OpPut, 7, "b", "2"), a, time.Hour), c.readIndex(n, 7, a, time.Hour),
 	} {
@@ -768,7 +768,7 @@ func TestAnOverwrittenChangeDoesNotOutliveItsLeadership(t *testing.T) {
 	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "k", "old")
-	deposed, a := c.leader(7), newAnswers(t)
+	deposed, a := c.leader(7), newResponses(t)
 	r := deposed.store.replicas.lookup(7)
 	deposed.filter(func(*raftwire.RaftMessage) bool { return false })
 	for range 20 { // they give the change an index that the log does not reach again

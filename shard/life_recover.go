@@ -292,8 +292,8 @@ func (l *lifecycle) commitRenewal(in *renewal, applied engine.AppliedState, term
 	}
 	b := l.store.engine.NewBatch()
 	b.SetMark(r.shard, engine.ReplicaMark{ReplicaID: r.id, NextReplicaID: d.NextReplicaID})
-	if parts := r.isolation.Parts(); cut {
-		applied.Atomic.Parts = parts.Within(d).Write(b, r.shard, parts)
+	if participants := r.isolation.Participants(); cut {
+		applied.Atomic.Participants = participants.Within(d).Write(b, r.shard, participants)
 	}
 	b.SetDescriptor(d)
 	b.SetApplied(r.shard, &applied)

@@ -107,7 +107,7 @@ func TestTheLastReplicaBecomesTheOnlyVoter(t *testing.T) {
 	}
 	c.until("it leads", func() bool { return c.leader(7) == n })
 	st, _ := n.store.Status(7)
-	if !st.Desc.Equal(want) || st.Term <= 500 || st.Stats.PutOps != 2 || st.Stamp < before.Stamp ||
+	if !st.Desc.Equal(want) || st.Term <= 500 || st.Stats.PutOps != 2 || st.Timestamp < before.Timestamp ||
 		fmt.Sprint(st.Conf.Voters) != "[3]" {
 		t.Fatalf("recovered: %+v", st)
 	}

@@ -329,7 +329,7 @@ func TestRequestsAtARemovedReplicaAreAnswered(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	n := c.leader(7)
 	c.net.Isolate(n.id)
-	a := newAnswers(t)
+	a := newResponses(t)
 	proposed := c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	rd := c.readIndex(n, 7, a, 0)
 	c.settle()
@@ -393,14 +393,14 @@ func TestARemovalDoesNotShowInReads(t *testing.T) {
 		if code == wire.OpScan {
 			o.Value = base.UserEnd()
 		}
-		var a wire.Answer
-		if _, err := wire.DecodeAnswer(n.store.Read(&o, nil), &a); err != nil {
+		var resp wire.Response
+		if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &resp); err != nil {
 			t.Fatal(err)
 		}
-		if code == wire.OpScan && a.Code == wire.OK && len(a.Payload) == 0 {
+		if code == wire.OpScan && resp.Code == wire.OK && len(resp.Payload) == 0 {
 			return wire.NotFound
 		}
-		return a.Code
+		return resp.Code
 	}
 	for _, code := range []wire.OpCode{wire.OpGet, wire.OpScan} {
 		if got := read(code); got != wire.OK {
@@ -432,7 +432,7 @@ func TestAStopAnswersAtAReplacedReplica(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	n := c.leader(7)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	c.readIndex(n, 7, a, 0)
 	n.store.lifecycle.unpublish(n.store.replicas.lookup(7), engine.ReplicaMark{NextReplicaID: 5}, "for the test")

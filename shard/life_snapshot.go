@@ -280,9 +280,9 @@ func retryTicks(cfg *Config, err error) int {
 	return max(cfg.ElectionTick, int(min(wait, maxSnapshotWait)/cfg.Tick))
 }
 
-// patience shortens the ticks for which a leader still waits for a follower's response to an installed snapshot. Only a weak store
+// snapshotResponseTicks shortens the ticks for which a leader still waits for a follower's response to an installed snapshot. Only a weak store
 // that the quorum can spare may take longer than an election timeout.
-func (r *replica) patience(to base.ReplicaID, ticks int) int {
+func (r *replica) snapshotResponseTicks(to base.ReplicaID, ticks int) int {
 	switch {
 	case r.worker.rn.Status().Progress[uint64(to)].State != tracker.StateSnapshot:
 		return 0 // it has responded
@@ -302,7 +302,7 @@ func (f *followerSnapshots) reportSnapshots(r *replica, ticks int) {
 			continue
 		}
 		if p.err == nil && ticks > 0 {
-			p.ticks = r.patience(p.to, p.ticks)
+			p.ticks = r.snapshotResponseTicks(p.to, p.ticks)
 		}
 		if p.ticks -= ticks; p.ticks > 0 {
 			keep = append(keep, p)

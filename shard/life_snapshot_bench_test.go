@@ -122,7 +122,7 @@ func staged(
 	if err := src.Commit(w, true); err != nil {
 		tb.Fatal(err)
 	}
-	v, err := src.OpenView(d.Shard)
+	v, err := src.OpenShardView(d.Shard)
 	if err != nil {
 		tb.Fatal(err)
 	}

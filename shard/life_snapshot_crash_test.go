@@ -38,7 +38,7 @@ func TestACrashDuringAnInstallationLeavesTheOldOrTheNewReplica(t *testing.T) {
 				c.put(7, "old", "1")
 				c.everywhere(7, "old", "1")
 				c.net.Isolate(2)
-				a := newAnswers(t)
+				a := newResponses(t)
 				c.write(c.leader(7), wire.Op{Code: wire.OpDelete, Shard: 7, Version: 1, Key: base.UserKey([]byte("old"))}, a, 0)
 				c.until("deleted", func() bool { return a.missing() == 0 })
 			}

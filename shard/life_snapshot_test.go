@@ -337,7 +337,7 @@ func between(start, end string, version uint64) func(*base.Descriptor) {
 }
 
 // describe is what store 1 announces to replica 2 of a shard on store 2.
-func (c *cluster) describe(v *engine.View, shard base.ShardID) *engine.SnapshotMeta {
+func (c *cluster) describe(v *engine.ShardView, shard base.ShardID) *engine.SnapshotMeta {
 	st, _ := c.nodes[1].store.Status(shard)
 	return &engine.SnapshotMeta{
 		Shard: shard, From: 1, To: 2, FromStore: 1, ToStore: 2, RaftTerm: st.Term, Desc: v.Desc(), Applied: v.Applied(),
@@ -348,7 +348,7 @@ func (c *cluster) describe(v *engine.View, shard base.ShardID) *engine.SnapshotM
 // stage brings what store 1 has of a shard into a staging of store 2.
 func (c *cluster) stage(shard base.ShardID) (*engine.SnapshotMeta, *engine.Staging) {
 	c.t.Helper()
-	v, err := c.nodes[1].eng.OpenView(shard)
+	v, err := c.nodes[1].eng.OpenShardView(shard)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -551,7 +551,7 @@ func TestOfOverlappingSnapshotsOneIsRefused(t *testing.T) {
 	// The other one is of a store of its own: no store ever holds both.
 	other := newCluster(t, 2, nil)
 	other.pairOf(8, between("k", "z", 1))
-	v, err := other.nodes[1].eng.OpenView(8)
+	v, err := other.nodes[1].eng.OpenShardView(8)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -671,7 +671,7 @@ func TestASnapshotArrivesWhileWritesFlow(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.net.HealAll()
-	a := newAnswers(t)
+	a := newResponses(t)
 	installed := 0
 	for i := range 30 {
 		c.net.Isolate(2)

@@ -323,7 +323,7 @@ func (l *lifecycle) takeInboxLocked(old *replica) []raftwire.RaftMessage {
 	for i, m := range old.in.msgs {
 		msgs[i] = raftwire.RaftMessage{
 			Shard: old.shard, From: base.ReplicaID(m.msg.From), To: old.id, FromStore: m.store, ToStore: l.store.cfg.Store, Msg: m.msg,
-			Stamp: m.stamp,
+			LeaseAck: m.ack,
 		}
 	}
 	l.store.used.inbox.Add(-old.in.msgBytes)

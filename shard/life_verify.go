@@ -23,7 +23,7 @@ type VerifyRun struct {
 	Replica        base.ReplicaID
 	ID             uint64 // of the verification, the same on all replicas
 	Index          uint64 // of its entry: View holds exactly what is applied up to there
-	View           *engine.View
+	View           *engine.ShardView
 	BytesPerSecond uint64 // 0: as the receiver likes
 	Err            error  // why there is no view
 }
@@ -72,7 +72,7 @@ func (s *Store) openVerify(r *replica, e *raftpb.Entry) {
 		run.ID, run.BytesPerSecond = v.ID, v.BytesPerSecond
 	}
 	if err == nil {
-		run.View, err = s.engine.OpenView(r.shard)
+		run.View, err = s.engine.OpenShardView(r.shard)
 	}
 	if err == nil && run.View.Applied().Index != e.Index {
 		err = fmt.Errorf("the view is at index %d instead of the verify entry's index", run.View.Applied().Index)

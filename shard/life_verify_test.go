@@ -50,7 +50,7 @@ func (v *verifier) run(r VerifyRun) {
 	}
 }
 
-func sumOf(v *engine.View) (uint32, error) {
+func sumOf(v *engine.ShardView) (uint32, error) {
 	d := v.Desc()
 	it, err := v.NewIter(d.Start, d.End)
 	if err != nil {
@@ -82,7 +82,7 @@ func TestAVerificationSeesEveryReplicaAtOneIndex(t *testing.T) {
 	var last uint64
 	sums := map[uint32]bool{}
 	for i := range 3 {
-		a := newAnswers(t)
+		a := newResponses(t)
 		for k := range 20 { // writes around it, in the same Readys
 			c.write(c.leader(7), op(wire.OpPut, 7, fmt.Sprintf("%d/%d", i, k), "v"), a, 0)
 		}

@@ -210,7 +210,7 @@ func TestAProbeInFlightIsNotRepeated(t *testing.T) {
 func TestAShardWhoseCommitNeedsThePeerGoesFirst(t *testing.T) {
 	l := newBacklog(t, false)
 	l.stop(l.nodes[2])
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := l.write(l.nodes[1], op(wire.OpPut, 10, "0", ""), a, 0)
 	ticks := l.carryUntil("the write is done", func() bool { return a.missing() == 0 })
 	if ans, _ := a.of(req); ans.Code != wire.OK || ticks > backlogBytes/thinTickBytes/2 {
@@ -259,7 +259,7 @@ func TestWritesWaitForAWeakFollowerOnlyIfTheQuorumNeedsIt(t *testing.T) {
 			cfg.Compaction.FloorBytes = 16 << 20
 		})
 		c.create(desc(7, "", "", 1, 2, 3))
-		leader, a, sent := c.nodes[1], newAnswers(t), int64(0)
+		leader, a, sent := c.nodes[1], newResponses(t), int64(0)
 		fallBehind(c.nodes[weak])
 		c.until("the leader knows the limit", leader.store.admissions.limiting.Load)
 		leader.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
@@ -286,7 +286,7 @@ func TestWritesWaitForAWeakFollowerOnlyIfTheQuorumNeedsIt(t *testing.T) {
 
 		other := c.nodes[5-weak]
 		c.stop(other)
-		c.until("the other follower's support lapses", func() bool { return !leader.store.answers(other.id) })
+		c.until("the other follower's support lapses", func() bool { return !leader.store.responds(other.id) })
 		if write(1) > 0 {
 			t.Errorf("%s is still paced although the quorum needs it", weak)
 		}

@@ -89,7 +89,7 @@ func TestWhatOnePassSendsIsBounded(t *testing.T) {
 		c.create(desc(shard(i), fmt.Sprintf("%02d", i), fmt.Sprintf("%02d", i+1), 1, 2, 3))
 	}
 	c.stop(c.nodes[3])
-	a := newAnswers(t)
+	a := newResponses(t)
 	for i := range groups {
 		c.until("leader", func() bool { return c.leader(shard(i)) != nil })
 		for range writes {
@@ -129,7 +129,7 @@ func TestABatchOfTheStateMachinesIsBounded(t *testing.T) {
 		c.create(desc(base.ShardID(100+i), fmt.Sprintf("%02d", i), fmt.Sprintf("%02d", i+1), 1))
 	}
 	n.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	for i := range groups {
 		c.write(n, op(wire.OpPut, base.ShardID(100+i), fmt.Sprintf("%02d", i), strings.Repeat("x", size)), a, 0)
 	}
@@ -161,7 +161,7 @@ func TestAStalledDiskLosesItsLeaderships(t *testing.T) {
 		}
 	}
 	release := c.holdSyncs(n)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(n, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
 	n.untilStalled()
@@ -186,7 +186,7 @@ func TestAStalledDiskLosesItsLeaderships(t *testing.T) {
 // tickDraining ticks all stores without waiting for the syncs of the one whose disk stands still.
 func (c *cluster) tickDraining(stalled *testNode) {
 	c.clock.now.Add(int64(c.nodes[1].store.cfg.Tick))
-	c.beat()
+	c.heartbeat()
 	c.each(func(n *testNode) { n.store.tick(true) })
 	for busy := true; busy; {
 		c.drain()
@@ -260,7 +260,7 @@ func TestAShardThatFillsEveryPassStarvesNoOther(t *testing.T) {
 	c.create(desc(8, "m", "", 1))
 	c.put(7, "a", "")
 	c.put(8, "x", "")
-	n, a := c.nodes[1], newAnswers(t)
+	n, a := c.nodes[1], newResponses(t)
 	quiet := c.write(n, op(wire.OpPut, 8, "x", "small"), a, time.Hour)
 	w := n.store.workers[0]
 	for range 10 {

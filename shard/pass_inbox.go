@@ -132,7 +132,7 @@ func (in *inbox) push(s *Store, m *raftwire.RaftMessage) bool {
 	}
 	in.msgBytes += size
 	s.used.inbox.Add(size)
-	in.msgs = append(in.msgs, inMessage{store: m.FromStore, stamp: m.Stamp, msg: m.Msg})
+	in.msgs = append(in.msgs, inMessage{store: m.FromStore, ack: m.LeaseAck, msg: m.Msg})
 	return true
 }
 

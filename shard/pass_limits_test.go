@@ -23,7 +23,7 @@ func TestQueuedWritesPastTheLimitAreBusyAndTheRestGoesOn(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	release := c.holdSyncs(lead)
-	a := newAnswers(t)
+	a := newResponses(t)
 	value := strings.Repeat("v", 1000)
 	var reqs []uint64
 	for range 20 { // the first makes a Ready that waits for its sync; nothing is stepped meanwhile
@@ -63,7 +63,7 @@ func TestUncommittedBytesAreBoundedWithoutAQuorum(t *testing.T) {
 	lead := c.leader(7)
 	c.net.Isolate(lead.id)
 	_, before := lead.store.replicas.lookup(7).worker.log.Bounds()
-	a := newAnswers(t)
+	a := newResponses(t)
 	value := strings.Repeat("v", 1000)
 	const writes = 100
 	for range writes {
@@ -97,7 +97,7 @@ func TestCommittedEntriesWaitInTheLogWhileApplyIsFull(t *testing.T) {
 	lead := c.leader(7)
 	slow := c.nodes[lead.id%3+1]
 	slow.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	value := strings.Repeat("v", 1000)
 	for range 60 {
 		c.write(lead, op(wire.OpPut, 7, "k", value), a, time.Hour)
@@ -133,7 +133,7 @@ func TestAFullInboxDropsMessagesAndRecovers(t *testing.T) {
 	lead := c.leader(7)
 	slow := c.nodes[lead.id%3+1]
 	release := c.holdSyncs(slow)
-	a := newAnswers(t)
+	a := newResponses(t)
 	value := strings.Repeat("v", 1000)
 	for range 60 {
 		c.write(lead, op(wire.OpPut, 7, "k", value), a, time.Hour)
@@ -192,8 +192,8 @@ func newBudgetCluster(t *testing.T, stores int, limits Limits) (c *cluster, lead
 }
 
 // flood sends rounds writes to every group of a store, without waiting for answers.
-func (c *cluster) flood(n *testNode, rounds int, move func()) (a *answers, reqs []uint64) {
-	a = newAnswers(c.t)
+func (c *cluster) flood(n *testNode, rounds int, move func()) (a *responses, reqs []uint64) {
+	a = newResponses(c.t)
 	for range rounds {
 		for i := range budgetGroups {
 			o := op(wire.OpPut, shardID(100+i), groupKey(i), strings.Repeat("v", budgetSize))
@@ -205,7 +205,7 @@ func (c *cluster) flood(n *testNode, rounds int, move func()) (a *answers, reqs 
 }
 
 // busyFor counts the requests that were refused for a reason; another refusal is an error.
-func (a *answers) busyFor(reqs []uint64, reason string) (n int) {
+func (a *responses) busyFor(reqs []uint64, reason string) (n int) {
 	a.t.Helper()
 	for _, req := range reqs {
 		ans, ok := a.of(req)
@@ -325,7 +325,7 @@ func TestWaitingReadsOfAllGroupsShareOneBudget(t *testing.T) {
 	c.each(func(n *testNode) {
 		n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgHeartbeatResp })
 	})
-	a := newAnswers(t)
+	a := newResponses(t)
 	var reqs []uint64
 	for range 10 {
 		for i := range budgetGroups {

@@ -92,7 +92,7 @@ func (o *outbox) post(r *replica, m *raftpb.Message) {
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
 	o.add(store, raftwire.RaftMessage{
 		Shard: r.shard, From: r.id, To: to, FromStore: w.store.cfg.Store, ToStore: store, Msg: *m,
-		Stamp: w.leaseStamp(r, m, store),
+		LeaseAck: w.leaseAck(r, m, store),
 	})
 }
 

@@ -105,7 +105,7 @@ func TestWhoAsksGetsTheNoticeThatAHeartbeatHasSaid(t *testing.T) {
 	for _, n := range r.worker.notices {
 		lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: n.to, Term: n.term, Commit: n.commit})
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	a.expect(1)
 	lead.store.ReadIndex([]ReadRequest{{Shard: 7, Req: 1, Waiter: a, IndexOnly: true}})
 	lead.passes()
@@ -121,7 +121,7 @@ func TestTheCommitOfEntriesThatAreNotSeenYetIsToldAtOnce(t *testing.T) {
 	r := lead.store.replicas.lookup(7)
 	w := lead.store.workerOf(7)
 	held := r.worker.notices[0].message(r.id)
-	h := wire.EntryHeader{Kind: wire.EntryData, Count: 1, Stamp: 1}
+	h := wire.EntryHeader{Kind: wire.EntryData, Count: 1, Timestamp: 1}
 	committed := []raftpb.Entry{{Index: held.Commit, Term: held.Term, Data: h.Append(nil)}}
 	if msgs := w.out.holdNotices(r, []raftpb.Message{held}, committed); len(msgs) > 0 {
 		t.Fatal("not held")
@@ -150,7 +150,7 @@ func TestAReadElsewhereDoesNotWaitForTheCommitNotice(t *testing.T) {
 	if notices, _ := countNotices(*sent); notices > 0 {
 		t.Fatalf("%d notices", notices)
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	a.expect(1)
 	lead.store.ReadIndex([]ReadRequest{{Shard: 7, Req: 1, Waiter: a, IndexOnly: true}})
 	lead.passes()
@@ -207,13 +207,13 @@ func TestOnlyMessagesThatALaterOneCoversAreLeftOut(t *testing.T) {
 	}
 	reject, oldTerm := ack(9), ack(4)
 	reject.Reject, oldTerm.Term = true, 2
-	beat := raftpb.Message{Type: raftpb.MsgHeartbeat, To: 2, Term: 3}
+	heartbeat := raftpb.Message{Type: raftpb.MsgHeartbeat, To: 2, Term: 3}
 	for name, c := range map[string]struct {
 		msgs []raftpb.Message
 		keep []int
 	}{
 		"commit before entries":               {[]raftpb.Message{app(2, 10, 8, 0), app(3, 10, 8, 0), app(2, 10, 8, 1), app(3, 10, 8, 1)}, []int{2, 3}},
-		"commits":                             {[]raftpb.Message{app(2, 10, 8, 0), beat, app(2, 10, 9, 0)}, []int{1, 2}},
+		"commits":                             {[]raftpb.Message{app(2, 10, 8, 0), heartbeat, app(2, 10, 9, 0)}, []int{1, 2}},
 		"entries are never left out":          {[]raftpb.Message{app(2, 10, 8, 1), app(2, 11, 9, 0), app(2, 11, 9, 1)}, []int{0, 2}},
 		"entries before a commit":             {[]raftpb.Message{app(2, 10, 8, 1), app(2, 10, 9, 0)}, []int{0, 1}},
 		"a lower commit":                      {[]raftpb.Message{app(2, 10, 9, 0), app(2, 10, 8, 1)}, []int{0, 1}},
@@ -315,7 +315,7 @@ func (s *shipper) carry(req SnapshotRequest) error {
 
 // stage reads a view and stages it at the receiver, if that accepts it.
 func (s *shipper) stage(req SnapshotRequest, to *testNode) (*engine.SnapshotMeta, *engine.Staging, error) {
-	v, err := s.from.eng.OpenView(req.Shard)
+	v, err := s.from.eng.OpenShardView(req.Shard)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -345,7 +345,7 @@ func (s *shipper) stage(req SnapshotRequest, to *testNode) (*engine.SnapshotMeta
 }
 
 // stageView copies a view into a staging of another engine.
-func stageView(v *engine.View, m *engine.SnapshotMeta, to *engine.Engine, id uint64) (*engine.Staging, error) {
+func stageView(v *engine.ShardView, m *engine.SnapshotMeta, to *engine.Engine, id uint64) (*engine.Staging, error) {
 	var key [16]byte
 	binary.BigEndian.PutUint64(key[:], id)
 	st, err := to.NewStaging(m, key)

@@ -72,7 +72,7 @@ func TestAWriteIsAnsweredWhileALaterOneSyncs(t *testing.T) {
 	for _, noOverlap := range []bool{false, true} {
 		t.Run(fmt.Sprint("NoOverlap ", noOverlap), func(t *testing.T) {
 			c, lead := overlapCluster(t, func(cfg *Config) { cfg.NoOverlap = noOverlap })
-			a, deliver := newAnswers(t), c.holdMessages(lead)
+			a, deliver := newResponses(t), c.holdMessages(lead)
 			first := []uint64{c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0), c.write(lead, op(wire.OpPut, 8, "n", "2"), a, 0)}
 			c.settle()
 			release := c.holdSyncs(lead)
@@ -104,7 +104,7 @@ func TestALeaderCountsItsOwnEntriesOnceTheyAreDurable(t *testing.T) {
 	c.stop(c.nodes[3])
 	r, sent := lead.store.replicas.lookup(7), lead.record()
 	durable := r.commit.Load()
-	release, a := c.holdSyncs(lead), newAnswers(t)
+	release, a := c.holdSyncs(lead), newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.settleBut(lead)
 	lead.store.workers[0].peek(func() { lead.store.workers[0].heartbeatNow(r, 2) })
@@ -135,7 +135,7 @@ func TestAFollowerAcknowledgesAndAppliesOnlyWhatItHasSynced(t *testing.T) {
 	for _, crash := range []bool{false, true} {
 		t.Run(fmt.Sprint("crash ", crash), func(t *testing.T) {
 			c, lead := overlapCluster(t, twoSyncs)
-			n, a := c.nodes[2], newAnswers(t)
+			n, a := c.nodes[2], newResponses(t)
 			r, sent := n.store.replicas.lookup(7), n.record()
 			durable := r.lastIndexInLog()
 			release := c.holdSyncs(n)
@@ -176,7 +176,7 @@ func TestAnOnlyVoterServesReadsWhileItsWriteSyncs(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
-	n, a := c.nodes[1], newAnswers(t)
+	n, a := c.nodes[1], newResponses(t)
 	release := c.holdSyncs(n)
 	c.write(n, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
@@ -197,7 +197,7 @@ func TestAnOnlyVoterServesReadsWhileItsWriteSyncs(t *testing.T) {
 // Rule R1. If later writes passed the call, a busy group would never be without a sync, and the call would never run.
 func TestWhatIsRareWaitsForTheSyncsAndWritesWaitBehindIt(t *testing.T) {
 	c, lead := overlapCluster(t, twoSyncs)
-	r, a := lead.store.replicas.lookup(7), newAnswers(t)
+	r, a := lead.store.replicas.lookup(7), newResponses(t)
 	release := c.holdSyncs(lead)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
@@ -222,7 +222,7 @@ func TestALaterTermWaitsForTheSyncsOfTheGroup(t *testing.T) {
 	n := c.nodes[2]
 	r := n.store.replicas.lookup(7)
 	release := c.holdSyncs(n)
-	c.write(lead, op(wire.OpPut, 7, "a", "2"), newAnswers(t), 0)
+	c.write(lead, op(wire.OpPut, 7, "a", "2"), newResponses(t), 0)
 	c.settleBut(n)
 	term := r.worker.term
 	n.store.Step([]raftwire.RaftMessage{{
@@ -244,19 +244,19 @@ func TestASyncThatLastsATickEndsTheOverlap(t *testing.T) {
 	c, lead := overlapCluster(t, nil)
 	n := c.nodes[2]
 	c.holdSyncs(n)
-	c.write(lead, op(wire.OpPut, 7, "a", "2"), newAnswers(t), 0)
+	c.write(lead, op(wire.OpPut, 7, "a", "2"), newResponses(t), 0)
 	c.settleBut(n)
-	answers := func() bool {
+	responses := func() bool {
 		sent, w := n.record(), lead.store.workers[0]
 		w.peek(func() { w.heartbeatNow(lead.store.replicas.lookup(8), n.id) })
 		c.settleBut(n)
 		return len(*sent) > 0
 	}
-	if !answers() {
+	if !responses() {
 		t.Error("a heartbeat waits for the sync of another group")
 	}
 	c.clock.now.Add(int64(n.store.cfg.Tick))
-	if answers() {
+	if responses() {
 		t.Error("a store whose disk stands still answers heartbeats")
 	}
 }
@@ -276,7 +276,7 @@ func TestWritesGatherBehindASync(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, lead := overlapCluster(t, tc.tune)
-			release, a := c.holdSyncs(lead), newAnswers(t)
+			release, a := c.holdSyncs(lead), newResponses(t)
 			c.holdMessages(lead)
 			for i, v := range tc.values {
 				c.write(lead, op(wire.OpPut, shardID(7+i%2), []string{"a", "n"}[i%2], v), a, 0)

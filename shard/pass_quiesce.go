@@ -121,7 +121,7 @@ func (w *worker) mayQuiesce(r *replica) bool {
 		return true
 	}
 	_, last := rw.log.Bounds()
-	return st.Commit == last && w.allLiveFollowers(r, func(match uint64, f followerStamp) bool {
+	return st.Commit == last && w.allLiveFollowers(r, func(match uint64, f followerAck) bool {
 		return match == last && f.commit == last
 	}, nil)
 }
@@ -135,7 +135,7 @@ func (r *replica) hasRequests() bool {
 // allLiveFollowers reports whether each follower on a store that supports this one has answered under that support, and is
 // as far as caughtUp demands. A follower that is spared because of its full disk only has to answer. Unless trails is nil, a
 // follower on a weak store may fail the check, and is passed to trails.
-func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f followerStamp) bool, trails func(match uint64)) bool {
+func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f followerAck) bool, trails func(match uint64)) bool {
 	rw, s := &r.worker, w.store
 	all, excusedSilent := true, false
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
@@ -148,8 +148,8 @@ func (w *worker) allLiveFollowers(r *replica, caughtUp func(match uint64, f foll
 		if held == nil || held.Until <= w.now {
 			return // it is down; the lease holds, so a quorum is not
 		}
-		stamp := rw.leading.stampOf(rid)
-		all = stamp.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, stamp) || r.sparesFull(store))
+		ack := rw.leading.ackOf(rid)
+		all = ack.epoch == held.Epoch && pr.RecentActive && (caughtUp(pr.Match, ack) || r.sparesFull(store))
 		if !all && trails != nil && s.admissions.isWeak(store) {
 			all, excusedSilent = true, excusedSilent || !pr.RecentActive
 			trails(pr.Match)
@@ -231,7 +231,7 @@ func (w *worker) tick(ticks int) {
 			w.store.suspects.add(r)
 		}
 		r.worker.ticks = min(r.worker.ticks+ticks, limit)
-		w.sweep(r)
+		w.timeOutRequests(r)
 		w.activate(r)
 	}
 	w.queue.paceWakes(ticks)

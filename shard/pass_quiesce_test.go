@@ -21,7 +21,7 @@ import (
 
 // Raft sends a follower that it has lost nothing before that has answered a heartbeat. A store that is back must not wait for
 // the next one: until it has what it lacks the loss of another store stops the group.
-func TestALeaderThatIsAwakeBeatsForAStoreThatIsBackAtOnce(t *testing.T) {
+func TestALeaderThatIsAwakeSendsHeartbeatsForAStoreThatIsBackAtOnce(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
 	c.crash(two, 100)
@@ -46,7 +46,7 @@ func TestALeaderThatIsAwakeBeatsForAStoreThatIsBackAtOnce(t *testing.T) {
 	c.start(two)
 	for range 9 { // less than a tick of raft's
 		c.clock.now.Add(int64(10 * time.Millisecond))
-		c.beat()
+		c.heartbeat()
 		c.settle()
 	}
 	if s := lead.live.Held(2); s == nil || s.Until <= lead.Boot() {
@@ -251,7 +251,7 @@ func TestAllKnowWhatIsCommittedWhenTheyQuiesce(t *testing.T) {
 func TestAnIgnoredVoteWakesTheLeader(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.untilAsleep(7)
-	beats := c.count(func(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat })
+	heartbeats := c.count(func(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat })
 	term := c.termOf(lead, 7)
 	for _, to := range []base.StoreID{1, 3} {
 		c.nodes[to].store.Step([]raftwire.RaftMessage{msgBetween(7, 2, to, raftpb.Message{
@@ -259,7 +259,7 @@ func TestAnIgnoredVoteWakesTheLeader(t *testing.T) {
 		})})
 	}
 	c.ticks(5)
-	if *beats == 0 {
+	if *heartbeats == 0 {
 		t.Fatal("the leader sleeps on, though somebody looks for one")
 	}
 	c.untilAsleep(7)
@@ -487,10 +487,10 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 	c.untilAsleep(7)
 	r := lead.store.replicas.lookup(7)
 	for _, stores := range [][]base.StoreID{{2, 3}, {3, 2}, {2, 0}} {
-		stamps := r.worker.leading.stamps
-		for i := range stamps {
-			if stamps[i].replica == 3 {
-				stamps[i].commit-- // as if it did not know the last commit index
+		acks := r.worker.leading.acks
+		for i := range acks {
+			if acks[i].replica == 3 {
+				acks[i].commit-- // as if it did not know the last commit index
 			}
 		}
 		for _, store := range stores {
@@ -510,28 +510,28 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 
 // A leader may fall asleep right behind a heartbeat: if the answers made it send the next one, that would never end.
 // Rule V9.
-func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
+func TestAHeartbeatAndItsResponseWakeNoQuiescedReplica(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	var beat raftwire.RaftMessage
+	var heartbeat raftwire.RaftMessage
 	lead.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		for _, m := range msgs {
 			if to == 2 && m.Msg.Type == raftpb.MsgHeartbeat {
-				beat = m
+				heartbeat = m
 			}
 		}
 	})
 	c.put(7, "a", "2")
-	c.until("a heartbeat was sent", func() bool { return beat.Shard == 7 })
+	c.until("a heartbeat was sent", func() bool { return heartbeat.Shard == 7 })
 	c.untilAsleep(7)
 	others := 0
-	answers := c.count(func(m *raftwire.RaftMessage) bool {
+	responses := c.count(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type != raftpb.MsgHeartbeatResp {
 			others++
 		}
 		return m.Msg.Type == raftpb.MsgHeartbeatResp
 	})
 	for range 3 {
-		c.nodes[2].store.Step([]raftwire.RaftMessage{beat})
+		c.nodes[2].store.Step([]raftwire.RaftMessage{heartbeat})
 		c.settle()
 		c.each(func(n *testNode) {
 			if n.store.replicas.lookup(7).worker.awake() {
@@ -540,17 +540,17 @@ func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 		})
 		c.untilAsleep(7)
 	}
-	if *answers != 3 || others != 0 {
-		t.Fatalf("%d answers and %d other messages, want 3 and none", *answers, others)
+	if *responses != 3 || others != 0 {
+		t.Fatalf("%d answers and %d other messages, want 3 and none", *responses, others)
 	}
 }
 
 func noSleep(cfg *Config) { cfg.NoSleep = true }
 
-func isBeat(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat }
+func isHeartbeat(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat }
 
-// rests reports whether every running replica of a shard rests.
-func (c *cluster) rests(shard base.ShardID) bool {
+// isQuiet reports whether every running replica of a shard rests.
+func (c *cluster) isQuiet(shard base.ShardID) bool {
 	all := true
 	c.each(func(n *testNode) {
 		if r := n.store.replicas.lookup(shard); r != nil {
@@ -560,22 +560,22 @@ func (c *cluster) rests(shard base.ShardID) bool {
 	return all
 }
 
-// restingShard is a shard led by store 1 that may not sleep, and has nothing to do.
-func restingShard(t *testing.T) (c *cluster, lead *testNode) {
+// quietShard is a shard led by store 1 that may not sleep, and has nothing to do.
+func quietShard(t *testing.T) (c *cluster, lead *testNode) {
 	t.Helper()
 	c, lead = liveShard(t, noSleep)
-	c.until("it rests", func() bool { return c.rests(7) })
+	c.until("it rests", func() bool { return c.isQuiet(7) })
 	return c, lead
 }
 
-func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
-	c, lead := restingShard(t)
+func TestAnIdleGroupThatMayNotSleepSendsFewHeartbeats(t *testing.T) {
+	c, lead := quietShard(t)
 	term := c.termOf(lead, 7)
-	var beats, others int
+	var heartbeats, others int
 	c.count(func(m *raftwire.RaftMessage) bool {
 		switch {
-		case isBeat(m):
-			beats++
+		case isHeartbeat(m):
+			heartbeats++
 		case m.Msg.Type != raftpb.MsgHeartbeatResp:
 			others++
 		}
@@ -590,8 +590,8 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 			}
 		})
 	}
-	if want := 2 * ticks / slowHeartbeatEvery; beats < want-2 || beats > want+2 || others > 0 {
-		t.Fatalf("%d beats and %d other messages in %d ticks, want about %d and none", beats, others, ticks, want)
+	if want := 2 * ticks / slowHeartbeatEvery; heartbeats < want-2 || heartbeats > want+2 || others > 0 {
+		t.Fatalf("%d beats and %d other messages in %d ticks, want about %d and none", heartbeats, others, ticks, want)
 	}
 	if got := c.termOf(lead, 7); got != term || c.leader(7) != lead {
 		t.Fatalf("term %d, was %d", got, term)
@@ -602,8 +602,8 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 }
 
 // Most of what a tick costs is the visit of the replica.
-func TestAGroupThatRestsIsVisitedOnlyForItsHeartbeats(t *testing.T) {
-	c, lead := restingShard(t)
+func TestAGroupThatIsSteadyIsVisitedOnlyForItsHeartbeats(t *testing.T) {
+	c, lead := quietShard(t)
 	r := lead.store.replicas.lookup(7)
 	visits, last := 0, r.worker.visited
 	const ticks = 200
@@ -621,26 +621,26 @@ func TestAGroupThatRestsIsVisitedOnlyForItsHeartbeats(t *testing.T) {
 // A store comes back, and a follower there does not know all that is committed: it gets a heartbeat at once.
 // Rule V9.
 func TestAnEventMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
-	c, lead := restingShard(t)
+	c, lead := quietShard(t)
 	r := lead.store.replicas.lookup(7)
 	w := lead.store.workerOf(7)
-	c.until("its beat is far", func() bool { return w.slowHeartbeatPhase(7) == 1 && c.rests(7) })
-	beats := c.count(isBeat)
-	for i := range r.worker.leading.stamps {
-		if s := &r.worker.leading.stamps[i]; s.replica == 3 {
+	c.until("its beat is far", func() bool { return w.slowHeartbeatPhase(7) == 1 && c.isQuiet(7) })
+	heartbeats := c.count(isHeartbeat)
+	for i := range r.worker.leading.acks {
+		if s := &r.worker.leading.acks[i]; s.replica == 3 {
 			s.commit--
 		}
 	}
 	lead.store.onSupport(3, 0, false)
 	lead.passes()
-	if *beats == 0 {
+	if *heartbeats == 0 {
 		t.Fatal("no beat")
 	}
-	c.until("it rests", func() bool { return c.rests(7) })
+	c.until("it rests", func() bool { return c.isQuiet(7) })
 }
 
 // Beats of many shards do not come in one burst.
-func TestBeatsOfGroupsThatRestAreSpread(t *testing.T) {
+func TestHeartbeatsOfGroupsThatAreSteadyAreSpread(t *testing.T) {
 	w := &worker{store: &Store{workers: make([]*worker, 1)}}
 	at := map[uint64]int{}
 	for i := range 10 * slowHeartbeatEvery {
@@ -655,8 +655,8 @@ func TestBeatsOfGroupsThatRestAreSpread(t *testing.T) {
 	}
 }
 
-func TestAGroupThatRestsSendsWhatWasLostAgainAtItsUsualBeat(t *testing.T) {
-	c, lead := restingShard(t)
+func TestAGroupThatIsSteadySendsWhatWasLostAgainAtItsUsualHeartbeat(t *testing.T) {
+	c, lead := quietShard(t)
 	lost := 0
 	lead.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type == raftpb.MsgApp && m.ToStore == 3 && lost < 1 {
@@ -674,41 +674,41 @@ func TestAGroupThatRestsSendsWhatWasLostAgainAtItsUsualBeat(t *testing.T) {
 
 // Rule V12.
 func TestAnIgnoredVoteMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
-	c, lead := restingShard(t)
+	c, lead := quietShard(t)
 	for turn := range 3 {
-		c.until("it rests", func() bool { return c.rests(7) })
+		c.until("it rests", func() bool { return c.isQuiet(7) })
 		w := lead.store.workerOf(7)
 		c.until("its beat is far", func() bool { return w.slowHeartbeatPhase(7) == 1 })
-		beats := c.count(isBeat)
+		heartbeats := c.count(isHeartbeat)
 		lead.store.Step([]raftwire.RaftMessage{msgBetween(7, 2, 1, raftpb.Message{
 			Type: raftpb.MsgPreVote, Term: c.termOf(lead, 7) + 1, Index: 1000, LogTerm: 1,
 		})})
 		c.ticks(4)
-		if *beats == 0 {
+		if *heartbeats == 0 {
 			t.Fatalf("turn %d: no beat, though somebody looks for a leader", turn)
 		}
 	}
 }
 
-func TestAFollowerThatComesBackToAGroupThatRestsIsFed(t *testing.T) {
-	c, _ := restingShard(t)
+func TestAFollowerThatComesBackToAGroupThatIsSteadyIsFed(t *testing.T) {
+	c, _ := quietShard(t)
 	three := c.nodes[3]
 	c.crash(three, 100)
 	c.put(7, "a", "2")
-	c.until("the others rest without it", func() bool { return c.rests(7) })
+	c.until("the others rest without it", func() bool { return c.isQuiet(7) })
 	c.start(three)
 	c.until("it is fed", func() bool {
 		v, ok := c.local(three, 7, "a")
 		return ok && v == "2"
 	})
-	c.until("all rest", func() bool { return c.rests(7) })
+	c.until("all rest", func() bool { return c.isQuiet(7) })
 	if c.leader(7).id != 1 {
 		t.Fatal("another leader")
 	}
 }
 
-func TestAGroupThatRestsElectsAnotherLeaderWhenItsOwnIsGone(t *testing.T) {
-	c, lead := restingShard(t)
+func TestAGroupThatIsSteadyElectsAnotherLeaderWhenItsOwnIsGone(t *testing.T) {
+	c, lead := quietShard(t)
 	limit := 3 * lead.store.cfg.ElectionTick
 	c.stop(lead)
 	ticks := 0
@@ -716,12 +716,12 @@ func TestAGroupThatRestsElectsAnotherLeaderWhenItsOwnIsGone(t *testing.T) {
 	if ticks > limit {
 		t.Fatalf("after %d ticks, want at most %d", ticks, limit)
 	}
-	c.until("they rest", func() bool { return c.rests(7) })
+	c.until("they rest", func() bool { return c.isQuiet(7) })
 }
 
 // A leader that nobody supports does not rest on: raft finds that its quorum is gone.
-func TestALeaderThatRestsStepsDownWhenItsQuorumIsGone(t *testing.T) {
-	c, lead := restingShard(t)
+func TestALeaderThatIsSteadyStepsDownWhenItsQuorumIsGone(t *testing.T) {
+	c, lead := quietShard(t)
 	c.net.Isolate(1)
 	ticks := 0
 	c.until("it leads no more", func() bool { ticks++; return !lead.store.replicas.lookup(7).worker.leads })
@@ -729,7 +729,7 @@ func TestALeaderThatRestsStepsDownWhenItsQuorumIsGone(t *testing.T) {
 		t.Fatalf("after %d ticks, want at most %d", ticks, limit)
 	}
 	c.net.HealAll()
-	c.until("they rest", func() bool { return c.rests(7) })
+	c.until("they rest", func() bool { return c.isQuiet(7) })
 }
 
 // countingClock counts its readings.

@@ -39,7 +39,7 @@ func TestNoCommitLeavesBeforeTheSyncThatMakesItTrue(t *testing.T) {
 		}
 	})
 	release := c.holdSyncs(n)
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(n, op(wire.OpPut, 7, "b", "2"), a, 0)
 	for range 5 { // ticks too: heartbeats carry commit indexes as well
 		c.clock.now.Add(int64(100 * time.Millisecond))
@@ -76,7 +76,7 @@ func TestAppendsLeaveBeforeTheSyncAndVotesDoNot(t *testing.T) {
 			entries += len(msgs[i].Msg.Entries)
 		}
 	})
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(lead, op(wire.OpPut, 7, "b", "2"), a, 0)
 	c.drain()
 	if entries != 2 {
@@ -236,7 +236,7 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 	c := newLeaselessCluster(t, 3, nil)
 	seen := map[string]int{} // context -> life of the store that sent it
 	watch := func(n *testNode) {
-		life := int(n.life)
+		incarnation := int(n.incarnation)
 		n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				m := msgs[i].Msg
@@ -247,17 +247,17 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 				if len(key) != contextSize || binary.BigEndian.Uint64(m.Context) != uint64(msgs[i].From) {
 					t.Errorf("context %x of replica %s", m.Context, msgs[i].From)
 				}
-				if was, ok := seen[key]; ok && was != life {
-					t.Errorf("context %x of life %d comes back in life %d", m.Context, was, life)
+				if was, ok := seen[key]; ok && was != incarnation {
+					t.Errorf("context %x of life %d comes back in life %d", m.Context, was, incarnation)
 				}
-				seen[key] = life
+				seen[key] = incarnation
 			}
 		})
 	}
 	c.each(watch)
 	c.create(desc(7, "", "", 1, 2, 3))
-	const lives, reads = 3, 4
-	for range lives {
+	const incarnations, reads = 3, 4
+	for range incarnations {
 		c.until("leader", func() bool { return c.leader(7) != nil })
 		for range reads {
 			_, _ = c.get(7, "a")
@@ -267,8 +267,8 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 		c.start(lead)
 		watch(lead)
 	}
-	if len(seen) != lives*reads {
-		t.Fatalf("%d contexts for %d reads", len(seen), lives*reads)
+	if len(seen) != incarnations*reads {
+		t.Fatalf("%d contexts for %d reads", len(seen), incarnations*reads)
 	}
 }
 
@@ -279,7 +279,7 @@ func TestPendingReadsFailWhenLeadershipIsLost(t *testing.T) {
 	c.put(7, "a", "1")
 	old := c.leader(7)
 	c.net.Isolate(old.id)
-	a := newAnswers(t)
+	a := newResponses(t)
 	for range 3 {
 		c.readIndex(old, 7, a, time.Hour)
 	}
@@ -313,7 +313,7 @@ func TestReadsBeforeTheFirstCommitOfATermWaitOutsideRaft(t *testing.T) {
 	var lead *testNode
 	c.until("a leader", func() bool { lead = c.leader(7); return lead != nil })
 	indexes := lead.store.contexts.Load()
-	a := newAnswers(t)
+	a := newResponses(t)
 	var reqs []uint64
 	for range 3 * limit {
 		reqs = append(reqs, c.readIndex(lead, 7, a, time.Hour))
@@ -371,7 +371,7 @@ func TestAPanicOfRaftStopsOneReplicaOnly(t *testing.T) {
 	if !strings.Contains(st.Faulted, "out of range") || len(victim.faults) != 1 {
 		t.Fatalf("status %q, callbacks %v", st.Faulted, victim.faults)
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	w, rd := c.write(victim, op(wire.OpPut, 7, "a", "2"), a, 0), c.readIndex(victim, 7, a, 0)
 	for _, req := range []uint64{w, rd} {
 		if ans, _ := a.of(req); ans.Code != wire.Failed {
@@ -399,7 +399,7 @@ func TestAnEntryThatCannotBeAppliedFaultsOnlyItsOwnReplica(t *testing.T) {
 	c.create(desc(8, "c", "e", 1))
 	n := c.nodes[1]
 	n.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	good := c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	bad := c.write(n, op(wire.OpPut, 8, "c", "1"), a, 0)
 	c.settle()

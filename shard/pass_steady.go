@@ -157,7 +157,7 @@ func (s *steadyReplicas) look(r *replica) {
 	}
 	rw.log.UncacheTo(unneeded)
 	if r.hasRequests() {
-		w.sweep(r)
+		w.timeOutRequests(r)
 	}
 	if len(rw.writes)+len(rw.reads) > 0 {
 		w.activate(r) // nothing announces that a hold has run out, or that other groups have made room
@@ -204,7 +204,7 @@ func (s *steadyReplicas) schedule(r *replica) (heartbeat bool) {
 		}
 	case rw.leads:
 		s.lookAt(r, w.turns+ackTicks)
-		knowsCommit := func(_ uint64, f followerStamp) bool { return f.commit == r.commit.Load() }
+		knowsCommit := func(_ uint64, f followerAck) bool { return f.commit == r.commit.Load() }
 		return !w.allLiveFollowers(r, knowsCommit, func(uint64) { rw.leading.trailing = true }) || !rw.leading.trailing
 	default:
 		s.lookAt(r, w.turns+s.settle)
@@ -277,7 +277,7 @@ func (w *worker) followersKeepUp(r *replica) bool {
 	awaited := max(ld.awaited, ld.first)
 	ld.trailing = false
 	acknowledged := awaited
-	keepsUp := func(match uint64, _ followerStamp) bool { return match >= awaited }
+	keepsUp := func(match uint64, _ followerAck) bool { return match >= awaited }
 	trails := func(match uint64) { ld.trailing, acknowledged = true, min(acknowledged, match) }
 	if r.commit.Load() < awaited || !w.allLiveFollowers(r, keepsUp, trails) {
 		return false

@@ -109,7 +109,7 @@ func TestASteadyLeaderRepeatsALostAppendSoon(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c, lead, tick := steadyShard(t)
 			lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 || !lostTo(m.ToStore) })
-			a := newAnswers(t)
+			a := newResponses(t)
 			req := c.write(lead, op(wire.OpPut, 7, "a", "1"), a, 0)
 			c.settle()
 			lead.filter(nil)
@@ -251,12 +251,12 @@ func TestALostCommitNoticeThatAReadWaitsForIsRepeatedSoon(t *testing.T) {
 // unheard is a Waiter that ignores its answers.
 type unheard struct{}
 
-func (unheard) Complete(uint64, wire.Answer) {}
+func (unheard) Complete(uint64, wire.Response) {}
 
 func TestAWriteThatWaitsAtASteadyLeaderEndsAtItsDeadline(t *testing.T) {
 	c, lead, tick := steadyShard(t)
 	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 || m.Msg.Type != raftpb.MsgApp })
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(lead, op(wire.OpPut, 7, "a", "1"), a, 150*time.Millisecond)
 	c.settle()
 	for range ackTicks {
@@ -285,7 +285,7 @@ func TestASteadyGroupWritesOnWithoutAFollowerAndElectsWithoutItsLeader(t *testin
 	c.everywhere(7, "a", "only the leader knows that this is committed")
 }
 
-func TestAnInventoryEndsALeadershipThatRestsOnAFaultedFollower(t *testing.T) {
+func TestAnInventoryEndsALeadershipThatIsSteadyOnAFaultedFollower(t *testing.T) {
 	t.Run("that may lead", func(t *testing.T) { inventoryEndsLeadership(t) })
 	t.Run("that may trail", func(t *testing.T) {
 		inventoryEndsLeadership(t, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 2 } })
@@ -356,11 +356,11 @@ func TestAShardCostsOnlyWhatItsWritesCost(t *testing.T) {
 				}
 			}
 			run() // until the logs have their usual size
-			beats := c.count(func(m *raftwire.RaftMessage) bool { return isBeat(m) || m.Msg.Type == raftpb.MsgHeartbeatResp })
+			heartbeats := c.count(func(m *raftwire.RaftMessage) bool { return isHeartbeat(m) || m.Msg.Type == raftpb.MsgHeartbeatResp })
 			before := c.work()
 			run()
 			after := c.work()
-			after["heartbeat messages"] = float64(*beats)
+			after["heartbeat messages"] = float64(*heartbeats)
 			for name, most := range tc.most {
 				got := (after[name] - before[name]) / float64(tc.ticks*tc.writesPerTick)
 				if t.Logf("%.3f %s per write", got, name); got > most {

@@ -55,10 +55,10 @@ type boundaryCommand interface {
 
 // boundaryOutcome is the result of a boundary command.
 type boundaryOutcome struct {
-	refused error                // deterministic: the same on every replica; nothing else is set
-	applied *engine.AppliedState // after it; nil: only the index moves
-	desc    *base.Descriptor     // after it; nil: unchanged
-	parts   *apply.Parts         // the same
+	refused      error                // deterministic: the same on every replica; nothing else is set
+	applied      *engine.AppliedState // after it; nil: only the index moves
+	desc         *base.Descriptor     // after it; nil: unchanged
+	participants *apply.Participants  // the same
 
 	// publish makes the other shards' part visible, once the batch is durable. ownLocked makes that of the log's own shard
 	// visible and must be called under Store.replicas, which both share. nil: there is no other part.
@@ -263,9 +263,9 @@ func (h *halt) outcome(b *engine.Batch) (out boundaryOutcome, err error) {
 		b.Reset()
 		out = boundaryOutcome{refused: out.refused}
 	}
-	if m := h.r.machine; out.parts != nil {
-		out.applied.Atomic.Parts = out.parts.Write(b, h.r.shard, m.Parts())
-		m.SetParts(out.parts)
+	if m := h.r.machine; out.participants != nil {
+		out.applied.Atomic.Participants = out.participants.Write(b, h.r.shard, m.Participants())
+		m.SetParticipants(out.participants)
 	}
 	return out, h.r.machine.ApplyBoundary(b, h.entry.Index, h.entry.Term, out.applied, out.desc)
 }

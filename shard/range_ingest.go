@@ -52,7 +52,7 @@ func (s *Store) Ingest(ctx context.Context, shard base.ShardID, c *wire.Ingest) 
 }
 
 func (g *ingestions) proposeIngest(r *replica, c *wire.Ingest, done boundaryDone) {
-	if c.Rows == 0 && r.appliedState().Stamp >= c.Version {
+	if c.Rows == 0 && r.appliedState().Timestamp >= c.Version {
 		done(nil, 0, nil)
 	} else if !g.canApply(r, c) {
 		done(nil, 0, &BoundaryError{Shard: r.shard, Command: ingestName, Reason: "the shard's leader has not staged the rows"})
@@ -63,14 +63,14 @@ func (g *ingestions) proposeIngest(r *replica, c *wire.Ingest, done boundaryDone
 
 // canApply reports whether the replica may have a command in its log.
 func (g *ingestions) canApply(r *replica, c *wire.Ingest) bool {
-	return c.Rows == 0 || g.engine.HasTables(TablesOf(r.shard, c)) || r.appliedState().Stamp >= c.Version
+	return c.Rows == 0 || g.engine.HasTables(TablesOf(r.shard, c)) || r.appliedState().Timestamp >= c.Version
 }
 
 // DropObsoleteTables deletes the staged sets that no log entry can need any more (G3).
 func (s *Store) DropObsoleteTables() {
 	err := s.engine.DropTables(func(set engine.TableSet) bool {
 		r := s.replicas.lookup(set.Shard)
-		return r == nil || r.appliedState().Stamp >= set.Version
+		return r == nil || r.appliedState().Timestamp >= set.Version
 	})
 	if err != nil {
 		s.log.Warn("cannot delete staged tables; they remain until the next start", "error", err)
@@ -143,7 +143,7 @@ func (c *ingestCommand) run(h *halt) {
 		c.outcome.publish = func(ownLocked func()) {
 			s.replicas.Lock()
 			defer s.replicas.Unlock()
-			s.feeds.log.Skip(c.cmd.Span, c.cmd.Version, next.Stamp, wire.LossRestore) // N1; see invalidateHistoryLocked
+			s.feeds.log.Skip(c.cmd.Span, c.cmd.Version, next.Timestamp, wire.LossRestore) // N1; see invalidateHistoryLocked
 			ownLocked()
 		}
 		r.size.Forget()
@@ -172,7 +172,7 @@ func (c *ingestCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 		return c.outcome, nil
 	}
 	m := h.r.machine
-	d, from, to := m.Descriptor(), m.Applied().Stamp, c.outcome.applied.Stamp
+	d, from, to := m.Descriptor(), m.Applied().Timestamp, c.outcome.applied.Timestamp
 	hole := wire.Span{Start: d.End, End: d.End}
 	if c.cmd.Rows > 0 {
 		hole = c.cmd.Span

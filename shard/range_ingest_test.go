@@ -25,7 +25,7 @@ func newIngestTest(t *testing.T, stagedOn ...base.StoreID) ingestTest {
 	c := ingestTest{lockTest: newLockTest(t, nil)}
 	c.put(lockedShard, "a", "before")
 	c.everywhere(lockedShard, "a", "before")
-	c.cmd = &wire.Ingest{ID: 1, Version: wire.StampAt(c.clock.Wall().Add(10 * time.Minute)), Rows: 1, Bytes: 10,
+	c.cmd = &wire.Ingest{ID: 1, Version: wire.TimestampAt(c.clock.Wall().Add(10 * time.Minute)), Rows: 1, Bytes: 10,
 		Span: wire.Span{Start: base.UserKey([]byte("m")), End: base.UserKey([]byte("n"))}}
 	c.stageOn(stagedOn...)
 	return c
@@ -56,8 +56,8 @@ func (c ingestTest) ingest(cmd *wire.Ingest) error {
 	return <-done
 }
 
-// sweep returns how many sets the stores keep.
-func (c ingestTest) sweep() (kept int) {
+// dropAbandonedSets returns how many sets the stores keep.
+func (c ingestTest) dropAbandonedSets() (kept int) {
 	c.each(func(n *testNode) {
 		n.store.DropObsoleteTables()
 		kept += len(n.store.engine.StagedTables())
@@ -68,13 +68,13 @@ func (c ingestTest) sweep() (kept int) {
 func (c ingestTest) wantRestored() {
 	c.t.Helper()
 	c.everywhere(lockedShard, "m1", "restored")
-	if a := c.put(lockedShard, "m1", "later"); a.Arg <= c.cmd.Version {
-		c.t.Fatalf("version %d follows %d", a.Arg, c.cmd.Version)
+	if resp := c.put(lockedShard, "m1", "later"); resp.Arg <= c.cmd.Version {
+		c.t.Fatalf("version %d follows %d", resp.Arg, c.cmd.Version)
 	}
 	c.everywhere(lockedShard, "m1", "later")
 	c.everywhere(lockedShard, "a", "before")
 	c.noFaults()
-	if kept := c.sweep(); kept > 0 {
+	if kept := c.dropAbandonedSets(); kept > 0 {
 		c.t.Fatalf("%d sets are left", kept)
 	}
 }
@@ -88,7 +88,7 @@ func TestAnIngestionIsRefusedUnlessItsSpanIsVacant(t *testing.T) {
 			if err := c.ingest(&wire.Ingest{Version: c.cmd.Version}); err != nil {
 				c.t.Fatal(err)
 			}
-			c.until("the abandoned sets go", func() bool { return c.sweep() == 0 })
+			c.until("the abandoned sets go", func() bool { return c.dropAbandonedSets() == 0 })
 		},
 	} {
 		t.Run(reason, func(t *testing.T) {
@@ -161,7 +161,7 @@ func TestAllReplicasMayCrashBeforeTheyApplyAnIngestion(t *testing.T) {
 		c.start(c.nodes[id])
 		c.nodes[id].filter(nil)
 	}
-	if kept := c.sweep(); kept != 3 {
+	if kept := c.dropAbandonedSets(); kept != 3 {
 		t.Fatalf("%d sets are kept", kept)
 	}
 	c.wantRestored()

@@ -140,14 +140,14 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 		return boundaryOutcome{refused: err}, nil
 	}
 	next := apply.MergeStates(d, &st, &right, c.CommitMerge)
-	l.machine.RecordJump(b, wire.Span{Start: d.Start, End: d.End}, st.Stamp, next.Stamp)
-	l.machine.RecordJump(b, wire.Span{Start: rd.Start, End: rd.End}, right.Stamp, next.Stamp)
+	l.machine.RecordJump(b, wire.Span{Start: d.Start, End: d.End}, st.Timestamp, next.Timestamp)
+	l.machine.RecordJump(b, wire.Span{Start: rd.Start, End: rd.End}, right.Timestamp, next.Timestamp)
 	b.MergeReplica(r.shard, l.shard)
 	if err := l.machine.MergeSessions(b, r.shard); err != nil {
 		return boundaryOutcome{}, fmt.Errorf("%s: %w", name, err)
 	}
 	return boundaryOutcome{
-		applied: &next, desc: wide, parts: l.machine.Parts().Merge(r.isolation.Parts()),
+		applied: &next, desc: wide, participants: l.machine.Participants().Merge(r.isolation.Participants()),
 		publish: func(ownLocked func()) { s.lifecycle.publishMerged(r, l, ownLocked) },
 		after: func() {
 			s.metrics.merges.WithLabelValues("committed").Inc()
@@ -168,8 +168,8 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 	l.unpublishLocked(r, engine.ReplicaMark{NextReplicaID: engine.MergedAway})
 	ownLocked()
 	// No write behind the freeze had an effect or ever will, so requests that still wait get a definite answer.
-	answer := wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, left.desc.Load())}
-	r.merged.Store(&answer)
+	response := wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, left.desc.Load())}
+	r.merged.Store(&response)
 	w := s.workerOf(r.shard)
 	w.retireGone(r, "merged into "+left.shard.String())
 	s.replicas.Unlock()
@@ -181,7 +181,7 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 // which is MergeCommitted if that was quicker. Errors are those of Freeze. A *BoundaryError means that the log could
 // not decide and that MergeDecision knows no final outcome either.
 func (s *Store) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortMerge) (MergeOutcome, error) {
-	q := MergeQuestion{ID: a.ID, Left: left, Epoch: a.Epoch}
+	q := MergeOutcomeRequest{ID: a.ID, Left: left, Epoch: a.Epoch}
 	if out, err := s.MergeDecision(q); err != nil || out.Final() {
 		return out, err
 	}
@@ -223,9 +223,11 @@ type MergeOutcome = apply.MergeOutcome
 // epoch. Only Pending and Unknown depend on how far the replica has applied; a leader knows most. If L itself was
 // merged away, the shard that took it in is asked. It returns a *NotFoundError if neither is here. If the question also says
 // where R begins, the replica of R's left neighbour can answer for merges that no replica remembers.
-func (s *Store) MergeDecision(q MergeQuestion) (MergeOutcome, error) { return s.merges.decision(q) }
+func (s *Store) MergeDecision(q MergeOutcomeRequest) (MergeOutcome, error) {
+	return s.merges.decision(q)
+}
 
-func (m *merges) decision(q MergeQuestion) (MergeOutcome, error) {
+func (m *merges) decision(q MergeOutcomeRequest) (MergeOutcome, error) {
 	f := &engine.Freeze{ID: q.ID, Into: q.Left, IntoEpoch: q.Epoch}
 	l := m.store.replicas.serving(q.Left)
 	if l != nil {
@@ -383,12 +385,12 @@ func (c *freezeCommand) decide(h *halt, _ *engine.Batch) (boundaryOutcome, error
 
 // refuseFrozen answers the requests that wait at a shard that has just been frozen. It runs on the worker.
 func (m *merges) refuseFrozen(r *replica) {
-	r.refuseWrites(m.frozenAnswer())
-	r.refuseReads(m.frozenAnswer())
+	r.refuseWrites(m.frozenResponse())
+	r.refuseReads(m.frozenResponse())
 }
 
-// frozenAnswer is what a frozen shard answers to reads and writes.
-func (m *merges) frozenAnswer() wire.Answer {
+// frozenResponse is what a frozen shard answers to reads and writes.
+func (m *merges) frozenResponse() wire.Response {
 	m.store.metrics.busy.WithLabelValues("frozen").Inc()
 	return apply.Frozen()
 }
@@ -447,15 +449,15 @@ func (b *boundaryWaiters) notify(shard base.ShardID) {
 
 // FrozenShard is a shard that is frozen for a merge.
 type FrozenShard struct {
-	Question MergeQuestion // what became of it
-	Desc     *base.Descriptor
-	For      time.Duration // as far as this store knows; it may be longer
-	Leads    bool          // this store leads it
+	Request MergeOutcomeRequest // what became of it
+	Desc    *base.Descriptor
+	For     time.Duration // as far as this store knows; it may be longer
+	Leads   bool          // this store leads it
 }
 
 func (m *merges) frozenShard(r *replica, f *engine.Freeze) FrozenShard {
 	return FrozenShard{
-		Question: mergeQuestion(r, f), Desc: r.desc.Load(), Leads: r.lead.Load().leads,
+		Request: mergeOutcomeRequest(r, f), Desc: r.desc.Load(), Leads: r.lead.Load().leads,
 		For: m.store.clock.Boot() - time.Duration(r.frozenAt.Load()),
 	}
 }
@@ -504,11 +506,11 @@ const thawCommandName = "thaw"
 // leader aborts it first. AskMerge must not block. It calls done once, from any goroutine, with MergeUnknown if no leader was
 // reachable.
 type MergeAsker interface {
-	AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome))
+	AskMerge(q MergeOutcomeRequest, abort bool, done func(MergeOutcome))
 }
 
-// MergeQuestion identifies the merge whose outcome is requested.
-type MergeQuestion struct {
+// MergeOutcomeRequest identifies the merge whose outcome is requested.
+type MergeOutcomeRequest struct {
 	ID    uint64
 	Left  base.ShardID // L
 	Epoch base.Epoch   // L's, for which R was frozen
@@ -553,7 +555,7 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 	if t.proposed {
 		return
 	}
-	q := mergeQuestion(r, f)
+	q := mergeOutcomeRequest(r, f)
 	if out, _ := m.decision(q); out.Final() {
 		m.onMergeOutcome(r, f, out)
 		return
@@ -576,9 +578,9 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 	})
 }
 
-// mergeQuestion asks what became of the merge that the replica's shard is frozen for.
-func mergeQuestion(r *replica, f *engine.Freeze) MergeQuestion {
-	return MergeQuestion{
+// mergeOutcomeRequest asks what became of the merge that the replica's shard is frozen for.
+func mergeOutcomeRequest(r *replica, f *engine.Freeze) MergeOutcomeRequest {
+	return MergeOutcomeRequest{
 		ID: f.ID, Left: f.Into, Epoch: f.IntoEpoch, Right: r.shard, Start: string(r.desc.Load().Start),
 	}
 }

@@ -19,7 +19,7 @@ type testAsker struct {
 }
 
 // AskMerge implements MergeAsker. It is called while the test's goroutine moves the stores, so it can look at them.
-func (a testAsker) AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome)) {
+func (a testAsker) AskMerge(q MergeOutcomeRequest, abort bool, done func(MergeOutcome)) {
 	c := *a.c
 	var lead *testNode
 	if c != nil && !a.cut.Load() {
@@ -29,7 +29,7 @@ func (a testAsker) AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome)
 		done(apply.MergeUnknown)
 		return
 	}
-	if out, err := lead.store.MergeDecision(MergeQuestion{ID: q.ID, Left: q.Left, Epoch: q.Epoch}); err != nil || out.Final() || !abort {
+	if out, err := lead.store.MergeDecision(MergeOutcomeRequest{ID: q.ID, Left: q.Left, Epoch: q.Epoch}); err != nil || out.Final() || !abort {
 		done(out)
 		return
 	}
@@ -216,12 +216,12 @@ func TestOfCommitAndAbortOneComesTrue(t *testing.T) {
 			c.until("decided everywhere", func() bool {
 				outs := map[MergeOutcome]int{}
 				c.each(func(n *testNode) {
-					out, _ := n.store.MergeDecision(MergeQuestion{ID: 1, Left: 7, Epoch: cmd.Epoch})
+					out, _ := n.store.MergeDecision(MergeOutcomeRequest{ID: 1, Left: 7, Epoch: cmd.Epoch})
 					outs[out]++
 				})
 				return outs[apply.MergeCommitted] == 3 || outs[apply.MergeAborted] == 3
 			})
-			out, _ := c.nodes[1].store.MergeDecision(MergeQuestion{ID: 1, Left: 7, Epoch: cmd.Epoch})
+			out, _ := c.nodes[1].store.MergeDecision(MergeOutcomeRequest{ID: 1, Left: 7, Epoch: cmd.Epoch})
 			ok := 0
 			for _, ch := range open {
 				res := <-ch
@@ -403,7 +403,7 @@ func TestWhoWaitsAtAMergedShardIsSentToItsNeighbour(t *testing.T) {
 	c.net.Isolate(lead.id%3 + 1)
 	c.net.Isolate((lead.id+1)%3 + 1)
 	r.frozen.Store(nil)
-	a := newAnswers(t)
+	a := newResponses(t)
 	w := c.write(lead, op(wire.OpPut, 8, "x", "2"), a, 0)
 	rd := c.readIndex(lead, 8, a, 0)
 	c.settle()

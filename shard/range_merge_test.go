@@ -166,7 +166,7 @@ func (c *cluster) noFaults() {
 	})
 }
 
-func TestAMergeTakesInRangeDataStampsAndStatistics(t *testing.T) {
+func TestAMergeTakesInRangeDataTimestampsAndStatistics(t *testing.T) {
 	merged := map[base.StoreID]int{}
 	c := newPair(t, 3, func(cfg *Config) {
 		id := cfg.Store
@@ -187,8 +187,8 @@ func TestAMergeTakesInRangeDataStampsAndStatistics(t *testing.T) {
 	}
 	c.mustGet(7, "b", "left")
 	c.mustGet(7, "x", "right")
-	if a := c.put(7, "y", "new"); a.Arg <= last {
-		t.Errorf("version %d after %d", a.Arg, last)
+	if resp := c.put(7, "y", "new"); resp.Arg <= last {
+		t.Errorf("version %d after %d", resp.Arg, last)
 	}
 	c.everywhere(7, "y", "new")
 	c.each(func(n *testNode) {
@@ -196,7 +196,7 @@ func TestAMergeTakesInRangeDataStampsAndStatistics(t *testing.T) {
 		if st.Stats.PutOps != 8 {
 			t.Errorf("%s: statistics %+v", n.id, st.Stats)
 		}
-		out, err := n.store.MergeDecision(MergeQuestion{ID: 77, Left: 7, Epoch: base.Epoch{ConfVer: 1, Version: 1}})
+		out, err := n.store.MergeDecision(MergeOutcomeRequest{ID: 77, Left: 7, Epoch: base.Epoch{ConfVer: 1, Version: 1}})
 		if out != apply.MergeCommitted || err != nil || merged[n.id] != 1 {
 			t.Errorf("%s: %s, %v, told %d times", n.id, out, err, merged[n.id])
 		}
@@ -216,7 +216,7 @@ func TestAFrozenShardRefusesReadsWritesAndChangesUntilItIsThawed(t *testing.T) {
 	c := newPair(t, 3, nil)
 	c.put(8, "x", "old")
 	lead := c.leader(8)
-	a := newAnswers(t)
+	a := newResponses(t)
 	// Confirmed and queued reads, and a write in the queue, meet the freeze.
 	cmd := c.mustFreeze(1, 8, 7)
 	w := c.write(lead, op(wire.OpPut, 8, "x", "new"), a, 0)
@@ -230,8 +230,8 @@ func TestAFrozenShardRefusesReadsWritesAndChangesUntilItIsThawed(t *testing.T) {
 	c.each(func(n *testNode) {
 		get, scan := op(wire.OpGet, 8, "x", ""), op(wire.OpScan, 8, "m", string(base.UserKey([]byte("z"))))
 		for _, o := range []wire.Op{get, scan} {
-			var ans wire.Answer
-			if _, err := wire.DecodeAnswer(n.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.Busy {
+			var ans wire.Response
+			if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.Busy {
 				t.Errorf("%s on %s: %s, %v", o.Code, n.id, ans.Code, err)
 			}
 		}
@@ -408,7 +408,7 @@ func TestAStoreBehindTheMergeGetsTheWiderShardBySnapshot(t *testing.T) {
 	c.everywhere(7, "x", "2")
 	c.noFaults()
 	// What the neighbours knew of the merge has come along.
-	if out, err := slow.store.MergeDecision(MergeQuestion{ID: 1, Left: 7, Epoch: cmd.Epoch}); out != apply.MergeCommitted || err != nil {
+	if out, err := slow.store.MergeDecision(MergeOutcomeRequest{ID: 1, Left: 7, Epoch: cmd.Epoch}); out != apply.MergeCommitted || err != nil {
 		t.Fatal(out, err)
 	}
 }
@@ -572,7 +572,7 @@ func TestAFrozenShardThawsHoweverMuchWasMergedBeforeAndBehindIt(t *testing.T) {
 	}
 	churn()
 	cmd := c.mustFreeze(50, 9, 8) // nobody goes on with this
-	if l := c.leader(9); l.store.Census().Frozen[0].Question.Right != 9 {
+	if l := c.leader(9); l.store.Census().Frozen[0].Request.Right != 9 {
 		t.Fatalf("%+v", l.store.Census().Frozen)
 	}
 	c.mustMerge(51, 8, 7)

@@ -49,7 +49,7 @@ func (r *replica) publishRestoring() {
 	spans, d := next.Unpack(), r.desc.Load()
 	if old != nil {
 		for _, ended := range old.spans.Without(spans).Within(d.Start, d.End) {
-			r.store.feeds.log.Skip(ended, 0, r.machine.Stamp(), wire.LossRestore)
+			r.store.feeds.log.Skip(ended, 0, r.machine.Timestamp(), wire.LossRestore)
 		}
 	}
 	if next == "" {

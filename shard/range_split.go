@@ -85,7 +85,7 @@ func (s *Store) startSplit(r *replica, epoch base.Epoch, sides []SplitSide, done
 		err = cmd.Validate(d)
 	}
 	for i := 0; i < len(sides) && err == nil; i++ {
-		err = s.cutsNextStamps(d, sides[i].Start, applied.Stamp)
+		err = s.cutsNextStamps(d, sides[i].Start, applied.Timestamp)
 	}
 	if err != nil {
 		refuse(false, "%s", err)
@@ -206,7 +206,7 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 	if err := unsplittable(d, &st); err != nil {
 		return boundaryOutcome{refused: err}, nil
 	}
-	if err := cutsPreparedStamps(c.Split, r.machine.Parts()); err != nil {
+	if err := cutsPreparedStamps(c.Split, r.machine.Participants()); err != nil {
 		return boundaryOutcome{refused: err}, nil
 	}
 	left := c.Left(d)
@@ -241,12 +241,12 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 			s.log.Info("dropping the right-hand side of a split, because its replica was already removed", "replica",
 				base.ReplicaName(right.Shard, self.Replica), "range", right.String())
 		case halfMade:
-			side := engine.SplitRight{Desc: right, Replica: self.Replica, Stamp: st.Stamp, Stats: share, Hard: hard}
+			side := engine.SplitRight{Desc: right, Replica: self.Replica, Timestamp: st.Timestamp, Stats: share, Hard: hard}
 			if i == len(c.Rights)-1 {
 				side.EndSince = endSince
 			}
 			side.Atomic = inherited
-			side.Atomic.Parts = r.machine.Parts().Within(right).Write(b, right.Shard, nil)
+			side.Atomic.Participants = r.machine.Participants().Within(right).Write(b, right.Shard, nil)
 			b.SplitReplica(r.shard, side)
 			made = append(made, half{
 				desc: right, state: side.State(), replaces: c.over[right.Shard],
@@ -259,7 +259,7 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 	}
 	leads := false
 	return boundaryOutcome{
-		applied: &st, desc: left, parts: r.machine.Parts().Within(left),
+		applied: &st, desc: left, participants: r.machine.Participants().Within(left),
 		publish: func(ownLocked func()) {
 			leads = r.lead.Load().leads
 			s.lifecycle.publishSplit(r, made, leads, ownLocked)

@@ -223,7 +223,7 @@ func TestAWriteBehindASplitIsSentOn(t *testing.T) {
 	c.put(7, "x", "1")
 	lead := c.leader(7)
 	split := c.split(lead, 7, side(8, "m"))
-	a := newAnswers(t)
+	a := newResponses(t)
 	left := c.write(lead, op(wire.OpPut, 7, "b", "2"), a, 0)
 	right := c.write(lead, op(wire.OpPut, 7, "x", "2"), a, 0)
 	read := c.readIndex(lead, 7, a, 0)
@@ -243,8 +243,8 @@ func TestAWriteBehindASplitIsSentOn(t *testing.T) {
 		t.Fatalf("read index: %t %s", ok, ans.Code)
 	}
 	o := op(wire.OpGet, 7, "x", "")
-	var ans wire.Answer
-	if _, err := wire.DecodeAnswer(lead.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.EpochMismatch {
+	var ans wire.Response
+	if _, err := wire.DecodeResponse(lead.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.EpochMismatch {
 		t.Fatalf("read: %s %v", ans.Code, err)
 	}
 	c.mustGet(8, "x", "1")
@@ -333,7 +333,7 @@ func TestARemovalTakesAReplicaThatHasHalted(t *testing.T) {
 func TestASnapshotReplacesAReplicaThatHasHalted(t *testing.T) {
 	c, n, release := halted(t, nil)
 	c.without(7)
-	a := newAnswers(t)
+	a := newResponses(t)
 	o := op(wire.OpPut, 7, "b", "2")
 	o.Version = 2
 	c.without()
@@ -341,7 +341,7 @@ func TestASnapshotReplacesAReplicaThatHasHalted(t *testing.T) {
 	c.write(c.nodes[1], o, a, 0)
 	c.until("written", func() bool { return a.missing() == 0 })
 	st, _ := c.nodes[1].store.Status(7)
-	v, err := c.nodes[1].eng.OpenView(7)
+	v, err := c.nodes[1].eng.OpenShardView(7)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -147,16 +147,16 @@ func TestASplitRepeatedFindsItDone(t *testing.T) {
 }
 
 // A client whose route is old learns of everything that its key may belong to now.
-func TestAnswersToOldRoutesNameBothSides(t *testing.T) {
+func TestResponsesToOldRoutesNameBothSides(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "a", "z", 1))
 	n := c.nodes[1]
 	c.mustSplit(7, side(8, "m"), side(9, "s"))
-	shards := func(a wire.Answer) string {
-		if a.Code != wire.EpochMismatch {
-			t.Fatalf("answer %s %s", a.Code, a.Payload)
+	shards := func(resp wire.Response) string {
+		if resp.Code != wire.EpochMismatch {
+			t.Fatalf("answer %s %s", resp.Code, resp.Payload)
 		}
-		ds, err := wire.DecodeDescriptors(a.Payload)
+		ds, err := wire.DecodeDescriptors(resp.Payload)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -166,7 +166,7 @@ func TestAnswersToOldRoutesNameBothSides(t *testing.T) {
 		}
 		return out
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	for key, want := range map[string]string{"b": "s7 ", "m": "s7 s8 ", "x": "s7 s9 "} {
 		req := c.write(n, op(wire.OpPut, 7, key, "v"), a, 0)
 		c.settle()
@@ -175,7 +175,7 @@ func TestAnswersToOldRoutesNameBothSides(t *testing.T) {
 			t.Errorf("write to %s: %s, want %s", key, got, want)
 		}
 		o := op(wire.OpGet, 7, key, "")
-		if _, err := wire.DecodeAnswer(n.store.Read(&o, nil), &ans); err != nil {
+		if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &ans); err != nil {
 			t.Fatal(err)
 		}
 		if got := shards(ans); got != want {
@@ -183,8 +183,8 @@ func TestAnswersToOldRoutesNameBothSides(t *testing.T) {
 		}
 	}
 	scan := op(wire.OpScan, 7, "b", string(base.UserKey([]byte("n"))))
-	var ans wire.Answer
-	if _, err := wire.DecodeAnswer(n.store.Read(&scan, nil), &ans); err != nil {
+	var ans wire.Response
+	if _, err := wire.DecodeResponse(n.store.Read(&scan, nil), &ans); err != nil {
 		t.Fatal(err)
 	}
 	if got := shards(ans); got != "s7 s8 " {
@@ -401,7 +401,7 @@ func TestARightSideThatIsHereAlreadyIsKept(t *testing.T) {
 	d := c.desc(8)
 	b := n.eng.NewBatch()
 	b.CreateReplica(d, 3, 99, nil)
-	b.SetApplied(8, &engine.AppliedState{Index: 33, Term: 7, Conf: engine.ConfStateOf(d), Stamp: 99})
+	b.SetApplied(8, &engine.AppliedState{Index: 33, Term: 7, Conf: engine.ConfStateOf(d), Timestamp: 99})
 	b.SetTruncated(8, engine.TruncatedState{Index: 33, Term: 7, Conf: engine.ConfStateOf(d)})
 	b.SetHardState(8, raftpb.HardState{Term: 9, Vote: 2, Commit: 33})
 	if err := n.eng.Commit(b, true); err != nil {
@@ -449,7 +449,7 @@ func TestARightSideTakesWritesBeforeTheNextHeartbeat(t *testing.T) {
 			if c.leader(8) != lead {
 				t.Fatal("s8 is not led where s7 is")
 			}
-			a := newAnswers(t)
+			a := newResponses(t)
 			o := op(wire.OpPut, 8, "x", "2")
 			o.Version = 2
 			req := c.write(lead, o, a, 0)
@@ -622,8 +622,8 @@ func checkParts(t *testing.T, e *engine.Engine, states []engine.ReplicaState, vo
 		if got := sessionIDs(t, e, st.Shard); !slices.Equal(got, []uint64{1, 3, 4}) {
 			t.Fatalf("%s has the sessions %v", st.Shard, got)
 		}
-		if st.Applied.Stamp < states[0].Applied.Stamp {
-			t.Fatalf("%s is at stamp %d, its left side at %d", st.Shard, st.Applied.Stamp, states[0].Applied.Stamp)
+		if st.Applied.Timestamp < states[0].Applied.Timestamp {
+			t.Fatalf("%s is at stamp %d, its left side at %d", st.Shard, st.Applied.Timestamp, states[0].Applied.Timestamp)
 		}
 		if i == 0 {
 			continue
@@ -680,7 +680,7 @@ func TestARefusedSplitChangesNothingButTheIndex(t *testing.T) {
 	lead := c.leader(7)
 	changed := c.change(lead, 7, 1, ReplicaChange{Op: AddLearner, Store: 4})
 	split := c.split(lead, 7, side(8, "m")) // in the same step: neither is in the log when the other is checked
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(lead, op(wire.OpPut, 7, "y", "2"), a, 0)
 	if out := c.decided(changed); out.err != nil {
 		t.Fatal(out.err)

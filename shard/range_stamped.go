@@ -12,8 +12,8 @@ import (
 // A stamped put goes to the shard of its placeholder, which must own all keys that the put can get (T21). Splits keep it that way.
 
 // cutsPreparedStamps returns why a split must wait for a prepared participant, or nil. All replicas decide that alike.
-func cutsPreparedStamps(cmd *wire.Split, parts *apply.Parts) error {
-	for _, p := range parts.Locked() {
+func cutsPreparedStamps(cmd *wire.Split, participants *apply.Participants) error {
+	for _, p := range participants.Locked() {
 		for _, key := range wire.Placeholders(p.Steps) {
 			for i := range cmd.Rights {
 				if bound := cmd.Rights[i].Desc.Start; wire.CutsStamps(bound, key, p.Version) {

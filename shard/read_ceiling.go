@@ -111,8 +111,8 @@ func (c *ceiling) renew(now time.Duration) {
 	if asked != 0 {
 		c.until = now + ceilingLinger
 	}
-	const step = wire.StampSecond / uint64(time.Second/ceilingStep)
-	wanted := max(c.wanted.Load(), wire.StampAt(c.store.clock.Wall().Add(ceilingLead+time.Second).Truncate(time.Second)))
+	const step = wire.TimestampSecond / uint64(time.Second/ceilingStep)
+	wanted := max(c.wanted.Load(), wire.TimestampAt(c.store.clock.Wall().Add(ceilingLead+time.Second).Truncate(time.Second)))
 	if c.askedBefore+step/2 > wanted {
 		wanted = c.askedBefore + step
 	}

@@ -58,7 +58,7 @@ func TestANewLeadersFloorCoversWhatWasBelowTheCeiling(t *testing.T) {
 			c, leader := liveShard(t, nil)
 			unaware := c.nodes[leader.id%3+1]
 			unaware.recordNoCeiling()
-			version := wire.StampAt(leader.Wall().Add(time.Minute))
+			version := wire.TimestampAt(leader.Wall().Add(time.Minute))
 			c.untilBelowCeiling(leader, 7, version)
 			if got := unaware.store.recordedCeiling(); got != 0 {
 				t.Fatalf("the unaware store has recorded %d", got)
@@ -73,7 +73,7 @@ func TestANewLeadersFloorCoversWhatWasBelowTheCeiling(t *testing.T) {
 
 func TestANewLeaderKeepsWhatItsVotersHaveToldATransaction(t *testing.T) {
 	c, leader := liveShard(t, nil)
-	version := wire.StampAt(leader.Wall().Add(time.Minute))
+	version := wire.TimestampAt(leader.Wall().Add(time.Minute))
 	c.each(func(n *testNode) { n.store.locks.shared.RaiseFloor(version) })
 	next := c.nodes[leader.id%3+1]
 	c.crash(next, 0)
@@ -105,7 +105,7 @@ func TestAnOnlyVoterStartsAtItsOwnCeiling(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	n := c.leased(7)
-	version := wire.StampAt(n.Wall().Add(time.Minute))
+	version := wire.TimestampAt(n.Wall().Add(time.Minute))
 	c.untilBelowCeiling(n, 7, version)
 	c.crash(n, 0)
 	c.start(n)
@@ -117,7 +117,7 @@ func TestAnOnlyVoterStartsAtItsOwnCeiling(t *testing.T) {
 func TestTheCeilingNeedsAQuorumThatHasRecordedIt(t *testing.T) {
 	for _, leaderRecords := range []bool{true, false} {
 		c, leader := liveShard(t, nil)
-		version, only := wire.StampAt(leader.Wall()), leader
+		version, only := wire.TimestampAt(leader.Wall()), leader
 		if !leaderRecords {
 			only = c.nodes[leader.id%3+1]
 		}
@@ -147,7 +147,7 @@ func TestTheCeilingNeedsAQuorumThatHasRecordedIt(t *testing.T) {
 
 func TestNothingIsBelowTheCeilingWithoutALease(t *testing.T) {
 	c, leader := liveShard(t, nil)
-	version := wire.StampAt(leader.Wall())
+	version := wire.TimestampAt(leader.Wall())
 	c.untilBelowCeiling(leader, 7, version)
 	if allocs := testing.AllocsPerRun(10, func() { leader.belowCeiling(7, version) }); allocs != 0 {
 		t.Errorf("%v allocations", allocs)
@@ -185,9 +185,9 @@ func TestTheCeilingRisesOnceASecondAndOnlyOnDemand(t *testing.T) {
 	if got := rises(30, func() {}); got != 0 || leader.store.recordedCeiling() != 0 {
 		t.Fatalf("%d syncs without demand", got)
 	}
-	c.untilBelowCeiling(leader, 7, wire.StampAt(leader.Wall()))
+	c.untilBelowCeiling(leader, 7, wire.TimestampAt(leader.Wall()))
 	steady := func() {
-		if !leader.belowCeiling(7, wire.StampAt(leader.Wall())) {
+		if !leader.belowCeiling(7, wire.TimestampAt(leader.Wall())) {
 			t.Fatal("a steady reader finds the ceiling too low")
 		}
 	}
@@ -205,12 +205,12 @@ func TestTheCeilingRisesOnceASecondAndOnlyOnDemand(t *testing.T) {
 func TestElectionsDoNotDriveTheCeilingAwayFromTheClock(t *testing.T) {
 	c, leader := liveShard(t, nil)
 	for range 50 {
-		c.untilBelowCeiling(leader, 7, max(leader.floorOf(7)+1, wire.StampAt(leader.Wall())))
+		c.untilBelowCeiling(leader, 7, max(leader.floorOf(7)+1, wire.TimestampAt(leader.Wall())))
 		if res := c.outcome(c.transfer(leader, 7, leader.id%3+1)); res.err != nil {
 			t.Fatal(res.err)
 		}
 		leader = c.leased(7)
-		if ceiling, limit := leader.store.recordedCeiling(), wire.StampAt(leader.Wall().Add(ceilingLead+2*time.Second)); ceiling > limit {
+		if ceiling, limit := leader.store.recordedCeiling(), wire.TimestampAt(leader.Wall().Add(ceilingLead+2*time.Second)); ceiling > limit {
 			t.Fatalf("the ceiling is %d ms too far ahead", (ceiling-limit)>>16)
 		}
 	}

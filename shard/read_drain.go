@@ -52,8 +52,8 @@ func (res *Reservation) Drain(ctx context.Context, spans wire.Spans, refuse bool
 		s.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return leaders[i].last })
 	}
 
-	answers, open := make(answerQueue, len(replicas)), 0
-	req := ReadRequest{Deadline: deadline, Waiter: answers}
+	responses, open := make(responseQueue, len(replicas)), 0
+	req := ReadRequest{Deadline: deadline, Waiter: responses}
 	for _, r := range replicas {
 		if r.isolation.AwaitStamped(spans, req.waiting(r.desc.Load().Epoch.Version)) {
 			open++
@@ -61,8 +61,8 @@ func (res *Reservation) Drain(ctx context.Context, spans wire.Spans, refuse bool
 	}
 	for range open {
 		select {
-		case a := <-answers:
-			if a.Code != wire.OK {
+		case resp := <-responses:
+			if resp.Code != wire.OK {
 				return errors.New("a batch with stamped puts has not finished: see `shardctl locks`")
 			}
 		case <-ctx.Done():
@@ -81,7 +81,7 @@ func (l *heldLeaders) refuses(r *replica, req *WriteRequest) bool {
 		}
 		var op wire.Op
 		_, _, _ = wire.DecodeOp(req.Raw, &op) // admitted
-		if op.Code == wire.OpPrepare && op.FootprintFrom(r.appliedState().Stamp).Stamps.Meets(p.drained) {
+		if op.Code == wire.OpPrepare && op.FootprintFrom(r.appliedState().Timestamp).Stamps.Meets(p.drained) {
 			leader.refusedSince = cmp.Or(leader.refusedSince, l.w.now)
 			return true
 		}

@@ -72,7 +72,7 @@ func (f *feeds) watched(r *replica) bool {
 // published, or a history opened in between would start at the old timestamp.
 func (f *feeds) invalidateHistoryLocked(r *replica, cause wire.Loss) {
 	if d := r.desc.Load(); d != nil {
-		f.log.Skip(wire.Span{Start: d.Start, End: d.End}, 0, r.appliedState().Stamp, cause)
+		f.log.Skip(wire.Span{Start: d.Start, End: d.End}, 0, r.appliedState().Timestamp, cause)
 	}
 }
 
@@ -85,7 +85,7 @@ func (f *feeds) depart(r *replica) {
 }
 
 func eventOf(c apply.Change) feed.Event {
-	e := feed.Event{Kind: feed.Put, Key: c.Key, Value: c.Value, Version: c.Version, Stamp: c.Stamp, Expiry: c.Expiry}
+	e := feed.Event{Kind: feed.Put, Key: c.Key, Value: c.Value, Version: c.Version, Timestamp: c.Timestamp, Expiry: c.Expiry}
 	switch c.Kind {
 	case apply.ChangeDelete:
 		e.Kind = feed.Delete
@@ -102,7 +102,7 @@ func (s *Store) History() *changelog.Log { return s.feeds.log }
 
 // OpenHistory has the store keep the changes of a span, also of replicas that come later. The caller closes the history.
 func (s *Store) OpenHistory(span wire.Span) *changelog.History {
-	return s.feeds.log.Open(span, func() (stamps feed.Map[uint64]) {
+	return s.feeds.log.Open(span, func() (timestamps feed.Map[uint64]) {
 		// A batch that is under way may not have collected its changes.
 		for _, aw := range s.appliers {
 			aw.await()
@@ -114,11 +114,11 @@ func (s *Store) OpenHistory(span wire.Span) *changelog.History {
 		defer s.replicas.RUnlock()
 		s.replicas.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
 			if r := s.replicas.byShard[d.Shard]; r != nil {
-				stamps = stamps.Add(string(d.Start), string(d.End), r.appliedState().Stamp)
+				timestamps = timestamps.Add(string(d.Start), string(d.End), r.appliedState().Timestamp)
 			}
 			return true
 		})
-		return stamps
+		return timestamps
 	})
 }
 
@@ -182,19 +182,19 @@ func (f Feed) CatchUp(maxAge time.Duration) (wait func(context.Context) error) {
 			return func(context.Context) error { return nil }
 		}
 	}
-	answer := make(answerQueue, 1)
-	s.ReadIndex([]ReadRequest{{Shard: r.shard, Version: f.Desc.Epoch.Version, Follower: true, Waiter: answer}})
+	response := make(responseQueue, 1)
+	s.ReadIndex([]ReadRequest{{Shard: r.shard, Version: f.Desc.Epoch.Version, Follower: true, Waiter: response}})
 	return func(ctx context.Context) error {
-		a := wire.Answer{Code: wire.TimedOut}
+		resp := wire.Response{Code: wire.TimedOut}
 		select {
-		case a = <-answer:
+		case resp = <-response:
 		case <-ctx.Done():
-			if len(answer) > 0 { // another shard has used up the time
-				a = <-answer
+			if len(response) > 0 { // another shard has used up the time
+				resp = <-response
 			}
 		}
-		if a.Code != wire.OK || s.replicas.lookup(r.shard) != r {
-			return fmt.Errorf("no leader of %s confirms that the replica is up to date (%s)", r.shard, a.Code)
+		if resp.Code != wire.OK || s.replicas.lookup(r.shard) != r {
+			return fmt.Errorf("no leader of %s confirms that the replica is up to date (%s)", r.shard, resp.Code)
 		}
 		return nil
 	}
@@ -203,13 +203,15 @@ func (f Feed) CatchUp(maxAge time.Duration) (wait func(context.Context) error) {
 // Position returns how far the replica has applied.
 func (f Feed) Position() (feed.Position, error) {
 	at := (*host)(f.r).Applied()
-	p := feed.Position{Phase: feed.Following, Stamp: at.Stamp, Mark: f.r.isolation.Settled(at, f.Span), Epoch: f.Desc.Epoch.Version}
+	p := feed.Position{Phase: feed.Following, Timestamp: at.Timestamp, Mark: f.r.isolation.Settled(at, f.Span), Epoch: f.Desc.Epoch.Version}
 	return p, f.check()
 }
 
 // Skipped reports whether the replica knows that its keys have never been at a stamp, and returns the last one below it at
 // which they were. It covers the stamps up to that of an earlier call of Position.
-func (f Feed) Skipped(stamp uint64) (below uint64, skipped bool) { return f.r.skips.Load().Find(stamp) }
+func (f Feed) Skipped(timestamp uint64) (below uint64, skipped bool) {
+	return f.r.skips.Load().Find(timestamp)
+}
 
 // announceSkips publishes what the machine has skipped. The caller owns the machine.
 func (r *replica) announceSkips() {
@@ -220,20 +222,20 @@ func (r *replica) announceSkips() {
 
 // Page says what Feed.Rows has read.
 type Page struct {
-	End     []byte // it has looked at the keys below
-	Stamp   uint64 // of the shard at that moment
-	Removed uint64 // no row was removed at a higher stamp
+	End       []byte // it has looked at the keys below
+	Timestamp uint64 // of the shard at that moment
+	Removed   uint64 // no row was removed at a higher stamp
 }
 
 // Rows calls visit for the rows of one moment, until that returns false or the work of one page is done. The event is valid
 // during the call. After an error the rows are void.
 func (f Feed) Rows(visit func(*feed.Event) bool) (Page, error) {
 	s := f.r.store
-	it, stamp, err := s.engine.NewStampedPage(f.r.shard, f.Span.Start, f.Span.End, s.cfg.ScanWork)
+	it, timestamp, err := s.engine.NewTimestampedPage(f.r.shard, f.Span.Start, f.Span.End, s.cfg.ScanWork)
 	if err != nil {
 		return Page{}, err
 	}
-	page, err := f.visitRows(it, Page{Stamp: stamp, Removed: f.r.removed.Load()}, visit)
+	page, err := f.visitRows(it, Page{Timestamp: timestamp, Removed: f.r.removed.Load()}, visit)
 	if err != nil {
 		s.faults.damaged(f.r, err)
 		return Page{}, err
@@ -264,12 +266,12 @@ func (f Feed) visitRows(it *engine.Iter, page Page, visit func(*feed.Event) bool
 	page.End = f.Span.End
 	for e := (&feed.Event{Kind: feed.Row}); it.Valid(); it.Next() {
 		h := it.Header()
-		if e.Key, e.Value, e.Version, e.Stamp, e.Expiry = it.Key(), it.Value(), h.Version, h.Version, h.Expiry; !visit(e) {
+		if e.Key, e.Value, e.Version, e.Timestamp, e.Expiry = it.Key(), it.Value(), h.Version, h.Version, h.Expiry; !visit(e) {
 			page.End = wire.SpanOf(e.Key).End
 			break
 		}
 	}
-	if at, cut := it.Cut(); cut && !it.Valid() && bytes.Compare(at, page.End) < 0 {
+	if at, stopped := it.StoppedAt(); stopped && !it.Valid() && bytes.Compare(at, page.End) < 0 {
 		page.End = wire.SpanOf(at).End
 	}
 	return page, it.Err()

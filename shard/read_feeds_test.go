@@ -8,7 +8,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-func TestAMarkStaysBelowAPreparedPart(t *testing.T) {
+func TestAMarkStaysBelowAPreparedParticipant(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newLockTest(t, nil)
 		wantMark := func(key string, want uint64) {
@@ -21,7 +21,7 @@ func TestAMarkStaysBelowAPreparedPart(t *testing.T) {
 		prepared := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg
 		wantMark("c", c.put(lockedShard, "c", "later").Arg)
 		wantMark("b", prepared-1)
-		c.want(c.send(resolveTry(1, prepared)), wire.OK)
+		c.want(c.send(resolveAttempt(1, prepared)), wire.OK)
 		wantMark("b", c.put(lockedShard, "c", "last").Arg)
 	})
 }
@@ -37,7 +37,7 @@ func TestASnapshotRaisesTheFloorOfAHistory(t *testing.T) {
 	c.put(7, "b", "not watched")
 	kept := c.put(7, "a", "2").Arg
 	c.until("the change is recorded", func() bool { return len(h.Read([]uint64{0}).Chunks) > 0 })
-	if got := h.Read([]uint64{0}); got.Floor[0].Value != missed || len(got.Chunks) != 1 || got.Chunks[0].Stamp != kept {
+	if got := h.Read([]uint64{0}); got.Floor[0].Value != missed || len(got.Chunks) != 1 || got.Chunks[0].Timestamp != kept {
 		t.Fatalf("%+v, want the floor %d and one chunk at %d", got, missed, kept)
 	}
 }

@@ -32,16 +32,16 @@ import (
 // never blocks. It calls done at most once, from any goroutine, possibly before it returns. An error means that no response
 // arrived.
 type IndexAsker interface {
-	AskIndex(to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Answer, error))
+	AskIndex(to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Response, error))
 }
 
 // followerReads is the state that a follower needs to serve reads.
 type followerReads struct {
 	sync.Mutex
-	ended *wire.Answer  // answer to later reads once the replica has ended; nil before
-	open  *ask          // the question under way, nil if none is
-	next  []ReadRequest // for the question after it
-	rest  time.Duration // until then no question is asked ahead of need
+	ended     *wire.Response // answer to later reads once the replica has ended; nil before
+	open      *ask           // the question under way, nil if none is
+	next      []ReadRequest  // for the question after it
+	notBefore time.Duration  // until then no question is asked ahead of need
 
 	fresh atomic.Pointer[freshness] // nil: nothing can be proved
 }
@@ -114,33 +114,33 @@ func (f *followerReads) noteLeased(r *replica, index uint64, d, now time.Duratio
 // of a leader's.
 func (k *asks) read(r *replica, req *ReadRequest, now time.Duration) bool {
 	s := k.store
-	a := wire.Answer{Code: wire.OK}
+	resp := wire.Response{Code: wire.OK}
 	have := r.desc.Load().Epoch.Version
 	why, bad := r.faultReason()
 	switch {
 	case bad:
-		a = answerText(wire.Failed, why)
+		resp = textResponse(wire.Failed, why)
 	case have > req.Version:
-		a = r.epochMismatch(req.Key, req.End)
+		resp = r.epochMismatch(req.Key, req.End)
 	case r.frozen.Load() != nil:
-		a = s.merges.frozenAnswer()
+		resp = s.merges.frozenResponse()
 	case req.MaxAge > 0 && have == req.Version && k.provesAge(r, req.MaxAge, now):
 		s.metrics.followerReads.WithLabelValues("proved").Inc()
 		s.metrics.readyReads.Inc()
 	case r.lead.Load().leads:
 		return false
 	case s.cfg.Indexes == nil:
-		a = r.notLeader()
+		resp = r.notLeader()
 	default:
 		// A descriptor older than the caller's is no reason to refuse: the newer one may be applied by the time of the read.
 		r.wantLeader()
 		k.ask(r, req, now)
 		return true
 	}
-	if a.Code != wire.OK {
-		s.metrics.refused(a.Code)
+	if resp.Code != wire.OK {
+		s.metrics.refused(resp.Code)
 	}
-	r.complete(req.Waiter, req.Req, a)
+	r.complete(req.Waiter, req.Req, resp)
 	return true
 }
 
@@ -159,7 +159,7 @@ func (k *asks) provesAge(r *replica, d, now time.Duration) bool {
 	} else if k.store.cfg.Indexes != nil && !r.lead.Load().leads {
 		r.followerReads.Lock()
 		var q *ask
-		if r.followerReads.open == nil && r.followerReads.ended == nil && now >= r.followerReads.rest {
+		if r.followerReads.open == nil && r.followerReads.ended == nil && now >= r.followerReads.notBefore {
 			q = r.followerReads.beginLocked(r)
 		}
 		r.followerReads.Unlock()
@@ -171,9 +171,9 @@ func (k *asks) provesAge(r *replica, d, now time.Duration) bool {
 // ask queues a read until the leader has confirmed an index to a question that is asked from now on.
 func (k *asks) ask(r *replica, req *ReadRequest, now time.Duration) {
 	req.Deadline = k.store.deadline(req.Deadline, now)
-	if a, ok := r.countRead(); !ok {
-		k.store.metrics.refused(a.Code)
-		r.complete(req.Waiter, req.Req, a)
+	if resp, ok := r.countRead(); !ok {
+		k.store.metrics.refused(resp.Code)
+		r.complete(req.Waiter, req.Req, resp)
 		return
 	}
 	r.followerReads.Lock()
@@ -205,7 +205,7 @@ func (k *asks) send(q *ask) {
 	}
 	to := q.r.lead.Load().store
 	if to == 0 || to == k.store.cfg.Store {
-		k.answer(q, wire.Answer{Code: wire.NotLeader}, nil)
+		k.onResponse(q, wire.Response{Code: wire.NotLeader}, nil)
 		return
 	}
 	k.sendTo(to, q)
@@ -215,42 +215,42 @@ func (k *asks) sendTo(to base.StoreID, q *ask) {
 	s := k.store
 	r := q.r
 	k.add(q)
-	s.cfg.Indexes.AskIndex(to, r.shard, r.desc.Load().Start, s.cfg.IndexTimeout, func(a wire.Answer, err error) {
+	s.cfg.Indexes.AskIndex(to, r.shard, r.desc.Load().Start, s.cfg.IndexTimeout, func(resp wire.Response, err error) {
 		k.drop(q)
-		lead := base.StoreID(a.Arg)
-		if err == nil && a.Code == wire.NotLeader && lead != 0 && lead != s.cfg.Store && lead != to && !q.hinted {
+		lead := base.StoreID(resp.Arg)
+		if err == nil && resp.Code == wire.NotLeader && lead != 0 && lead != s.cfg.Store && lead != to && !q.hinted {
 			q.hinted = true // the asked store knows a newer leader than this replica
 			k.sendTo(lead, q)
 			return
 		}
-		k.answer(q, a, err)
+		k.onResponse(q, resp, err)
 	})
 }
 
-// answer takes the outcome of a question.
-func (k *asks) answer(q *ask, a wire.Answer, err error) {
+// onResponse takes the outcome of a question.
+func (k *asks) onResponse(q *ask, resp wire.Response, err error) {
 	r := q.r
 	if err != nil {
-		a = answerText(wire.Unavailable, fmt.Sprintf("cannot get a read index from the leader of %s: %s", r.shard, err))
+		resp = textResponse(wire.Unavailable, fmt.Sprintf("cannot get a read index from the leader of %s: %s", r.shard, err))
 	}
-	k.store.metrics.indexAsks.WithLabelValues(a.Code.String()).Inc()
-	if a.Code == wire.OK {
-		r.followerReads.noteFresh(a.Arg, q.at, &r.applied) // the answer counts even if nobody waits for it any more
+	k.store.metrics.indexAsks.WithLabelValues(resp.Code.String()).Inc()
+	if resp.Code == wire.OK {
+		r.followerReads.noteFresh(resp.Arg, q.at, &r.applied) // the answer counts even if nobody waits for it any more
 		r.applyDeferred()
 	}
-	reqs := k.end(q, a.Code != wire.OK)
-	if a.Code != wire.OK {
-		r.completeReads(reqs, forReader(a))
+	reqs := k.end(q, resp.Code != wire.OK)
+	if resp.Code != wire.OK {
+		r.completeReads(reqs, forReader(resp))
 		return
 	}
 	if len(reqs) == 0 {
 		return
 	}
 	k.store.metrics.followerReads.WithLabelValues("asked").Add(float64(len(reqs)))
-	if a.Arg > r.applied.Load() {
+	if resp.Arg > r.applied.Load() {
 		k.watch(r) // before the reads are put into the list that tick sweeps
 	}
-	r.awaitApplied(a.Arg, reqs)
+	r.awaitApplied(resp.Arg, reqs)
 }
 
 // end closes a question, asks the next one if reads wait for it, and returns the reads of this one.
@@ -263,7 +263,7 @@ func (k *asks) end(q *ask, failed bool) []ReadRequest {
 	if r.followerReads.open == q {
 		r.followerReads.open = nil
 		if failed {
-			r.followerReads.rest = k.store.clock.Boot() + indexPause
+			r.followerReads.notBefore = k.store.clock.Boot() + indexPause
 		}
 		if len(r.followerReads.next) > 0 {
 			next = r.followerReads.beginLocked(r)
@@ -275,28 +275,28 @@ func (k *asks) end(q *ask, failed bool) []ReadRequest {
 }
 
 // forReader turns a leader's refusal into the answer for a reader at this store.
-func forReader(a wire.Answer) wire.Answer {
-	switch a.Code {
+func forReader(resp wire.Response) wire.Response {
+	switch resp.Code {
 	case wire.ShardNotFound: // there, not here
-		return wire.Answer{Code: wire.NotLeader}
+		return wire.Response{Code: wire.NotLeader}
 	case wire.Invalid, wire.Failed:
-		return answerText(wire.Unavailable, fmt.Sprintf("the leader responded with %s: %s", a.Code, a.Payload))
+		return textResponse(wire.Unavailable, fmt.Sprintf("the leader responded with %s: %s", resp.Code, resp.Payload))
 	}
-	return wire.Answer{Code: a.Code, Arg: a.Arg, Payload: a.Payload}
+	return wire.Response{Code: resp.Code, Arg: resp.Arg, Payload: resp.Payload}
 }
 
 // end answers the reads that wait for an index at a replica that has ended.
-func (f *followerReads) end(r *replica, a wire.Answer) {
+func (f *followerReads) end(r *replica, resp wire.Response) {
 	f.Lock()
 	reqs := f.next
 	if q := f.open; q != nil {
 		reqs = append(reqs, q.reqs...)
 		q.reqs = nil
 	}
-	f.ended, f.open, f.next = &a, nil, nil
+	f.ended, f.open, f.next = &resp, nil, nil
 	f.fresh.Store(nil)
 	f.Unlock()
-	r.completeReads(reqs, a)
+	r.completeReads(reqs, resp)
 }
 
 // asks holds the read index requests in flight, and the replicas whose reads wait for apply. The store checks both on each tick,
@@ -354,10 +354,10 @@ func (k *asks) tick() {
 	for _, q := range late {
 		s.metrics.indexAsks.WithLabelValues("none").Inc()
 		reqs := k.end(q, true)
-		q.r.completeReads(reqs, answerText(wire.TimedOut, "the leader did not respond"))
+		q.r.completeReads(reqs, textResponse(wire.TimedOut, "the leader did not respond"))
 	}
 	for _, r := range waiting {
-		if r.sweepWaiting(now) {
+		if r.timeOutWaiting(now) {
 			k.watch(r)
 		}
 	}

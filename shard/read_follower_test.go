@@ -21,21 +21,21 @@ type asker struct {
 var errCut = errors.New("cut")
 
 func (a *asker) AskIndex(
-	to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Answer, error),
+	to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Response, error),
 ) {
 	a.asked++
 	if a.cut {
-		done(wire.Answer{}, errCut)
+		done(wire.Response{}, errCut)
 		return
 	}
 	ask := func() {
 		if a.c.nodes[to].store == nil {
-			done(wire.Answer{}, errCut)
+			done(wire.Response{}, errCut)
 			return
 		}
 		a.c.nodes[to].store.ReadIndex([]ReadRequest{{
 			Shard: shard, Key: start, Deadline: a.c.clock.Boot() + timeout, IndexOnly: true,
-			Waiter: waiterFunc(func(ans wire.Answer) { done(ans, nil) }),
+			Waiter: waiterFunc(func(ans wire.Response) { done(ans, nil) }),
 		}})
 	}
 	if a.hold {
@@ -64,7 +64,7 @@ func newFollowers(t *testing.T, stores int) (*cluster, *asker) {
 }
 
 // anyRead asks a store for a read that any replica may serve, at a version; maxAge 0 is a linearizable one.
-func (c *cluster) anyRead(n *testNode, shard base.ShardID, v uint64, maxAge time.Duration, a *answers) uint64 {
+func (c *cluster) anyRead(n *testNode, shard base.ShardID, v uint64, maxAge time.Duration, a *responses) uint64 {
 	c.next++
 	req := c.next
 	a.expect(req)
@@ -76,7 +76,7 @@ func (c *cluster) anyRead(n *testNode, shard base.ShardID, v uint64, maxAge time
 }
 
 // code is what has become of a request; 255 if nothing has.
-func (a *answers) code(req uint64) wire.Code {
+func (a *responses) code(req uint64) wire.Code {
 	if ans, ok := a.of(req); ok {
 		return ans.Code
 	}
@@ -93,7 +93,7 @@ func TestAFollowerReadsOnceItHasAppliedTheLeadersIndex(t *testing.T) {
 	f := c.nodes[2]
 	f.lazy = true // apply stands still
 	c.put(7, "k", "new")
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.anyRead(f, 7, 1, 0, a)
 	if got := a.code(req); got != open {
 		t.Fatalf("answered %s before the write was applied", got)
@@ -108,11 +108,11 @@ func TestAFollowerReadsOnceItHasAppliedTheLeadersIndex(t *testing.T) {
 	}
 }
 
-func TestFollowerReadsThatWaitTogetherShareOneQuestion(t *testing.T) {
+func TestFollowerReadsThatWaitTogetherShareOneRequest(t *testing.T) {
 	c, q := newFollowers(t, 3)
 	c.create(desc(7, "", "", 1, 2, 3))
 	q.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	var reqs []uint64
 	for range 10 {
 		reqs = append(reqs, c.anyRead(c.nodes[2], 7, 1, 0, a))
@@ -127,11 +127,11 @@ func TestFollowerReadsThatWaitTogetherShareOneQuestion(t *testing.T) {
 	}
 }
 
-func TestAQuestionFollowsTheHintOfAStoreThatNoLongerLeads(t *testing.T) {
+func TestARequestFollowsTheHintOfAStoreThatNoLongerLeads(t *testing.T) {
 	c, q := newFollowers(t, 3)
 	c.create(desc(7, "", "", 1, 2, 3))
 	q.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.anyRead(c.nodes[2], 7, 1, 0, a) // bound for store 1
 	if res := c.outcome(c.transfer(c.nodes[1], 7, 3)); res.err != nil {
 		t.Fatal(res.err)
@@ -144,10 +144,10 @@ func TestAQuestionFollowsTheHintOfAStoreThatNoLongerLeads(t *testing.T) {
 	}
 }
 
-func TestAFollowerReadWithoutAnAnswerOfTheLeaderEnds(t *testing.T) {
+func TestAFollowerReadWithoutAResponseOfTheLeaderEnds(t *testing.T) {
 	c, q := newFollowers(t, 3)
 	c.create(desc(7, "", "", 1, 2, 3))
-	a := newAnswers(t)
+	a := newResponses(t)
 	q.cut = true
 	if req := c.anyRead(c.nodes[2], 7, 1, 0, a); a.code(req) != wire.Unavailable {
 		t.Errorf("cut off: %s", a.code(req))
@@ -169,7 +169,7 @@ func TestAStaleReadIsServedWhileItsAgeIsProved(t *testing.T) {
 	c := newLeaselessCluster(t, 3, func(cfg *Config) { cfg.Indexes = q }) // time passes without heartbeats, so support would lapse
 	q.c = c
 	c.create(desc(7, "", "", 1, 2, 3))
-	a, f := newAnswers(t), c.nodes[2]
+	a, f := newResponses(t), c.nodes[2]
 	const d = time.Second
 	if req := c.anyRead(f, 7, 1, d, a); a.code(req) != wire.OK || q.asked != 1 {
 		t.Fatalf("first: %s after %d questions", a.code(req), q.asked)
@@ -203,10 +203,10 @@ func TestAStaleReadIsServedWhileItsAgeIsProved(t *testing.T) {
 }
 
 // A question that was under way for long proves nothing about what happened meanwhile.
-func TestAnAgeCountsFromTheQuestionNotFromTheAnswer(t *testing.T) {
+func TestAnAgeCountsFromTheRequestNotFromTheResponse(t *testing.T) {
 	c, q := newFollowers(t, 3)
 	c.create(desc(7, "", "", 1, 2, 3))
-	a, f := newAnswers(t), c.nodes[2]
+	a, f := newResponses(t), c.nodes[2]
 	q.hold = true
 	first := c.anyRead(f, 7, 1, 10*time.Second, a)
 	c.pass(900 * time.Millisecond)
@@ -226,7 +226,7 @@ func TestAnIndexThatIsNotAppliedProvesNoAge(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "k", "old")
 	c.everywhere(7, "k", "old")
-	a, f := newAnswers(t), c.nodes[2]
+	a, f := newResponses(t), c.nodes[2]
 	const d = time.Minute
 	proved := c.anyRead(f, 7, 1, d, a)
 	c.pass(time.Second)
@@ -255,7 +255,7 @@ func TestAFollowerBehindASplitDoesNotServeWhatTheSplitGaveAway(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "x", "old")
 	c.everywhere(7, "x", "old")
-	a, slow := newAnswers(t), c.nodes[3]
+	a, slow := newResponses(t), c.nodes[3]
 	slow.lazy = true
 	if res := c.splitOutcome(c.split(c.leader(7), 7, side(8, "m"))); res.err != nil {
 		t.Fatal(res.err)
@@ -276,8 +276,8 @@ func TestAFollowerBehindASplitDoesNotServeWhatTheSplitGaveAway(t *testing.T) {
 	slow.lazy = false
 	c.until("all are answered", func() bool { return a.missing() == 0 })
 	o := op(wire.OpGet, 7, "x", "")
-	var ans wire.Answer
-	if _, err := wire.DecodeAnswer(slow.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.EpochMismatch {
+	var ans wire.Response
+	if _, err := wire.DecodeResponse(slow.store.Read(&o, nil), &ans); err != nil || ans.Code != wire.EpochMismatch {
 		t.Errorf("read of what was given away: %s, %v", ans.Code, err)
 	}
 }
@@ -287,7 +287,7 @@ func TestAFrozenShardServesNoReadsAtFollowers(t *testing.T) {
 	c := newPair(t, 3, func(cfg *Config) { cfg.Indexes = a })
 	a.c = c
 	c.put(8, "x", "old")
-	got := newAnswers(t)
+	got := newResponses(t)
 	proved := c.anyRead(c.nodes[2], 8, 1, time.Minute, got)
 	a.hold = true
 	asked := c.anyRead(c.nodes[3], 8, 1, 0, got)
@@ -311,7 +311,7 @@ func TestAMergedShardSendsItsReadersToTheOneThatTookItIn(t *testing.T) {
 	c := newPair(t, 3, func(cfg *Config) { cfg.Indexes = a })
 	a.c = c
 	c.put(8, "x", "old")
-	got := newAnswers(t)
+	got := newResponses(t)
 	a.hold = true
 	asked := c.anyRead(c.nodes[2], 8, 1, 0, got)
 	c.mustMerge(1, 8, 7)
@@ -329,7 +329,7 @@ func TestAMergedShardSendsItsReadersToTheOneThatTookItIn(t *testing.T) {
 func TestReadsAtAFollowerThatEndsAreAnswered(t *testing.T) {
 	c, q := newFollowers(t, 3)
 	c.create(desc(7, "", "", 1, 2, 3))
-	a := newAnswers(t)
+	a := newResponses(t)
 	q.hold = true
 	c.anyRead(c.nodes[2], 7, 1, 0, a)
 	next := c.anyRead(c.nodes[2], 7, 1, 0, a)
@@ -345,7 +345,7 @@ func TestReadsAtFollowersAreBounded(t *testing.T) {
 	c := newCluster(t, 3, func(cfg *Config) { cfg.Indexes = q; cfg.Limits.GroupReads = 4 })
 	q.c = c
 	c.create(desc(7, "", "", 1, 2, 3))
-	a := newAnswers(t)
+	a := newResponses(t)
 	for range 4 {
 		c.anyRead(c.nodes[2], 7, 1, 0, a)
 	}

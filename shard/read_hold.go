@@ -29,13 +29,13 @@ import (
 const (
 	// MaxHold is the longest time for which a write waits, however many pauses overlap.
 	MaxHold = 500 * time.Millisecond
-	// restFactor is how many times as long as it was held a shard rests (C4).
-	restFactor = 20
+	// coolDownFactor is how many times as long as it was held a shard rests (C4).
+	coolDownFactor = 20
 	// maxCharged is the most of one hold that is paid for. A longer one has met a fault, and its full rest would outlast the
 	// deadline of the next try.
 	maxCharged = 200 * time.Millisecond
-	// restCredit is the rest that a shard may owe before anybody waits, so that a second try can follow a first at once.
-	restCredit = 2 * time.Second
+	// coolDownCredit is the rest that a shard may owe before anybody waits, so that a second try can follow a first at once.
+	coolDownCredit = 2 * time.Second
 	// maxPostponed is how long a change of a shard waits before it keeps new reservations out. Reservations that overlap
 	// would otherwise postpone it for ever.
 	maxPostponed = 250 * time.Millisecond
@@ -51,7 +51,7 @@ type heldLeaders struct {
 	acks      map[*replica][]inMessage   // acknowledgements that wait with those writes
 	withheld  map[*replica]struct{}      // followers whose committed entries wait
 	postponed map[*replica]postponedCalls
-	rests     map[base.ShardID]coolDown
+	coolDowns map[base.ShardID]coolDown
 	ended     atomic.Uint64 // the number of pauses so far, which any goroutine may read (T16)
 }
 
@@ -101,9 +101,9 @@ func (p *reservedShare) markWritten(l *reservedLeader) {
 }
 
 func (l *heldLeaders) join(p *reservedShare) {
-	if l.rests == nil {
+	if l.coolDowns == nil {
 		l.blocked, l.withheld = make(map[*replica]time.Duration), make(map[*replica]struct{})
-		l.postponed, l.rests = make(map[*replica]postponedCalls), make(map[base.ShardID]coolDown)
+		l.postponed, l.coolDowns = make(map[*replica]postponedCalls), make(map[base.ShardID]coolDown)
 		l.acks = make(map[*replica][]inMessage)
 	}
 	p.joined = true
@@ -169,9 +169,9 @@ func (l *heldLeaders) resume(p *reservedShare) {
 	now := l.w.now
 	running := slices.DeleteFunc(slices.Clone(l.shares), func(other *reservedShare) bool { return !other.paused || other.resumed })
 	l.w.peek(func() {
-		maps.DeleteFunc(l.rests, func(_ base.ShardID, owed coolDown) bool { return owed.until+MaxHold < now })
+		maps.DeleteFunc(l.coolDowns, func(_ base.ShardID, owed coolDown) bool { return owed.until+MaxHold < now })
 		for r, leader := range p.leaders {
-			owed := l.rests[r.shard]
+			owed := l.coolDowns[r.shard]
 			from := min(p.since, cmp.Or(leader.refusedSince, p.since))
 			for _, other := range running { // its own end charges only the time from now on
 				if other.leaders[r] != nil {
@@ -179,14 +179,14 @@ func (l *heldLeaders) resume(p *reservedShare) {
 				}
 			}
 			from = max(from, owed.paid)
-			l.rests[r.shard] = coolDown{paid: now, until: max(owed.until, from) + (1+restFactor)*min(now-from, maxCharged)}
+			l.coolDowns[r.shard] = coolDown{paid: now, until: max(owed.until, from) + (1+coolDownFactor)*min(now-from, maxCharged)}
 		}
 	})
 }
 
-// restOf returns how long a new view has to wait for a shard (C4).
-func (l *heldLeaders) restOf(r *replica) time.Duration {
-	return max(l.rests[r.shard].until-l.w.now-restCredit, 0)
+// coolDownOf returns how long a new view has to wait for a shard (C4).
+func (l *heldLeaders) coolDownOf(r *replica) time.Duration {
+	return max(l.coolDowns[r.shard].until-l.w.now-coolDownCredit, 0)
 }
 
 func (l *heldLeaders) isReserved(r *replica) bool {
@@ -284,11 +284,11 @@ func mayHold(r *replica) bool {
 
 // HeldShard is a shard at its leader's commit index.
 type HeldShard struct {
-	Desc     *base.Descriptor
-	Index    uint64
-	Stamp    uint64 // the shard's timestamp at Index
-	Parts    *apply.Parts
-	CaughtUp []base.StoreID // whose logs reach Index: a quorum at least
+	Desc         *base.Descriptor
+	Index        uint64
+	Timestamp    uint64 // the shard's timestamp at Index
+	Participants *apply.Participants
+	CaughtUp     []base.StoreID // whose logs reach Index: a quorum at least
 }
 
 // pauseIndex returns the index at which a pause would stop a leader now. The published commit index would not do, because that of
@@ -302,7 +302,7 @@ func (l *reservedLeader) describe(index uint64) bool {
 	if !leadsHere(r) || r.applied.Load() != index || index < l.intents || r.frozen.Load() != nil {
 		return false
 	}
-	h := HeldShard{Desc: r.desc.Load(), Index: index, Stamp: r.appliedState().Stamp, Parts: r.isolation.Parts()}
+	h := HeldShard{Desc: r.desc.Load(), Index: index, Timestamp: r.appliedState().Timestamp, Participants: r.isolation.Participants()}
 	h.CaughtUp = make([]base.StoreID, 0, len(h.Desc.Replicas))
 	r.worker.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if rep, ok := h.Desc.Replica(base.ReplicaID(id)); ok && pr.Match >= index {
@@ -374,29 +374,29 @@ func (hs *holds) onReplicas(ctx context.Context, replicas []*replica, f func(w *
 	return nil
 }
 
-// answerQueue is a Waiter whose buffer holds all of its responses.
-type answerQueue chan wire.Answer
+// responseQueue is a Waiter whose buffer holds all of its responses.
+type responseQueue chan wire.Response
 
 // Complete implements Waiter.
-func (q answerQueue) Complete(_ uint64, a wire.Answer) { q <- a }
+func (q responseQueue) Complete(_ uint64, resp wire.Response) { q <- resp }
 
 // awaitIndexes waits until replicas have applied their indexes or have ended, for about MaxHold at most.
 func (hs *holds) awaitIndexes(ctx context.Context, replicas []*replica, index func(i int) uint64) {
 	s := hs.store
-	answers, open, deadline := make(answerQueue, len(replicas)), 0, s.clock.Boot()+MaxHold
+	responses, open, deadline := make(responseQueue, len(replicas)), 0, s.clock.Boot()+MaxHold
 	for i, r := range replicas {
 		if r.applied.Load() >= index(i) {
 			continue
 		}
 		if _, ok := r.countRead(); ok {
 			open++
-			r.awaitApplied(index(i), []ReadRequest{{Deadline: deadline, Waiter: answers}})
+			r.awaitApplied(index(i), []ReadRequest{{Deadline: deadline, Waiter: responses}})
 			s.asks.watch(r)
 		}
 	}
 	for range open {
 		select {
-		case <-answers:
+		case <-responses:
 		case <-ctx.Done():
 			return
 		}

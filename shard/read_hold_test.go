@@ -66,7 +66,7 @@ func TestAHeldLeaderProposesNothingUntilItsLastRelease(t *testing.T) {
 	c.put(7, "a", "1")
 	at, first := c.holdAll(lead)
 	_, second := c.holdAll(lead)
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	split := c.split(lead, 7, side(8, "m"))
 	first.end()
@@ -123,9 +123,9 @@ func TestAHoldWaitsForNoFollowerThatLagsAndWakesNobody(t *testing.T) {
 	}
 }
 
-func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
+func TestAShardCoolsDownTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	rest := func() (d time.Duration) {
+	coolDown := func() (d time.Duration) {
 		if err := c.withoutTicks(func(ctx context.Context) (err error) {
 			res := lead.store.Reserve()
 			defer res.End(ctx)
@@ -143,15 +143,15 @@ func TestAShardRestsTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	c.tick()
 	second.end()
 	first.end()
-	if got, want := rest(), 20*(lead.Boot()-began)-restCredit; got != want {
+	if got, want := coolDown(), 20*(lead.Boot()-began)-coolDownCredit; got != want {
 		t.Errorf("rests for %s, want %s", got, want)
 	}
-	c.until("the rest is over", func() bool { return rest() == 0 })
+	c.until("the rest is over", func() bool { return coolDown() == 0 })
 
 	_, abandoned := c.holdAll(lead)
 	c.ticks(6)
 	abandoned.end()
-	if rest() > 4*time.Second {
-		t.Errorf("after a hold that has reached its limit it rests for %s", rest())
+	if coolDown() > 4*time.Second {
+		t.Errorf("after a hold that has reached its limit it rests for %s", coolDown())
 	}
 }

@@ -37,7 +37,7 @@ const contextSize = 24
 type waiting struct {
 	sync.Mutex
 	reads []confirmedReads
-	ended *wire.Answer // what to tell who comes too late; nil: the replica lives
+	ended *wire.Response // what to tell who comes too late; nil: the replica lives
 }
 
 type confirmedReads struct {
@@ -55,14 +55,14 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 	for i := range reqs {
 		req := &reqs[i]
 		if req.Settled {
-			req.Waiter.Complete(req.Req, wire.Answer{Req: req.Req})
+			req.Waiter.Complete(req.Req, wire.Response{Req: req.Req})
 			continue
 		}
 		r := s.replicas.serving(req.Shard)
 		if r == nil {
-			a := s.absent(req.Key, req.End)
-			a.Req = req.Req
-			req.Waiter.Complete(req.Req, a)
+			resp := s.absent(req.Key, req.End)
+			resp.Req = req.Req
+			req.Waiter.Complete(req.Req, resp)
 			continue
 		}
 		if (req.Follower || req.MaxAge > 0) && s.asks.read(r, req, now) {
@@ -72,10 +72,10 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 			r.postponeIndex(*req, now)
 			continue
 		}
-		a, queued, ok := r.admitRead(req, now)
+		resp, queued, ok := r.admitRead(req, now)
 		if !ok {
-			s.metrics.refused(a.Code)
-			r.complete(req.Waiter, req.Req, a)
+			s.metrics.refused(resp.Code)
+			r.complete(req.Waiter, req.Req, resp)
 			continue
 		}
 		if !queued {
@@ -91,11 +91,11 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 }
 
 // admitRead takes a read, or returns the answer that refuses it. queued is true if the worker has to look at the read.
-func (r *replica) admitRead(req *ReadRequest, now time.Duration) (a wire.Answer, queued, ok bool) {
+func (r *replica) admitRead(req *ReadRequest, now time.Duration) (resp wire.Response, queued, ok bool) {
 	index, leased := r.leaseIndex()
-	a, ok = r.queueRead(req, now, leased)
+	resp, ok = r.queueRead(req, now, leased)
 	if !ok || !leased {
-		return a, ok, ok
+		return resp, ok, ok
 	}
 	r.store.metrics.leaseReads.Inc()
 	if req.MaxAge > 0 {
@@ -105,11 +105,11 @@ func (r *replica) admitRead(req *ReadRequest, now time.Duration) (a wire.Answer,
 		req.Trace.committed.set(now)
 	}
 	r.awaitApplied(index, []ReadRequest{*req})
-	return a, false, true
+	return resp, false, true
 }
 
 // queueRead counts a read, and queues it unless the lease has answered it.
-func (r *replica) queueRead(req *ReadRequest, now time.Duration, leased bool) (wire.Answer, bool) {
+func (r *replica) queueRead(req *ReadRequest, now time.Duration, leased bool) (wire.Response, bool) {
 	s := r.store
 	if !req.IndexOnly && req.Version != r.desc.Load().Epoch.Version {
 		return r.epochMismatch(req.Key, req.End), false
@@ -119,26 +119,26 @@ func (r *replica) queueRead(req *ReadRequest, now time.Duration, leased bool) (w
 	in.Lock()
 	defer in.Unlock()
 	if in.closed != wire.OK {
-		return answerText(in.closed, in.reason), false
+		return textResponse(in.closed, in.reason), false
 	}
 	if !r.lead.Load().leads {
 		return r.notLeader(), false
 	}
 	if r.frozen.Load() != nil {
-		return s.merges.frozenAnswer(), false
+		return s.merges.frozenResponse(), false
 	}
 	// The store bounds the reads itself, since raft keeps them without limit before the first commit of a term (R5).
-	if a, ok := r.countRead(); !ok {
-		return a, false
+	if resp, ok := r.countRead(); !ok {
+		return resp, false
 	}
 	if !leased {
 		in.reads = append(in.reads, *req)
 	}
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }
 
 // countRead counts a read against the limits, or refuses it.
-func (r *replica) countRead() (wire.Answer, bool) {
+func (r *replica) countRead() (wire.Response, bool) {
 	s, in := r.store, &r.in
 	lim := &s.cfg.Limits
 	if n := in.readCount.Load(); n > 0 {
@@ -151,7 +151,7 @@ func (r *replica) countRead() (wire.Answer, bool) {
 	}
 	in.readCount.Add(1)
 	s.used.reads.Add(1)
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }
 
 // leaseIndex returns the index that a read which begins now has to see applied (V5), if this replica leads and its
@@ -176,14 +176,14 @@ func (r *replica) stillHolds(term uint64) bool {
 }
 
 // completeReads answers reads and no longer counts them.
-func (r *replica) completeReads(reqs []ReadRequest, a wire.Answer) {
+func (r *replica) completeReads(reqs []ReadRequest, resp wire.Response) {
 	if len(reqs) == 0 {
 		return
 	}
 	r.in.readCount.Add(-int64(len(reqs)))
 	r.store.used.reads.Add(-int64(len(reqs)))
 	for i := range reqs {
-		r.complete(reqs[i].Waiter, reqs[i].Req, a)
+		r.complete(reqs[i].Waiter, reqs[i].Req, resp)
 	}
 }
 
@@ -198,7 +198,7 @@ func (w *worker) askIndex(r *replica) {
 		return
 	}
 	if r.frozen.Load() != nil {
-		r.refuseReads(w.store.merges.frozenAnswer())
+		r.refuseReads(w.store.merges.frozenResponse())
 		return
 	}
 	if index, ok := r.leaseIndex(); ok { // the lease was renewed while the reads waited
@@ -246,7 +246,7 @@ func (w *worker) confirm(r *replica, rs *raft.ReadState) {
 
 // awaitApplied completes reads once the index is applied, which may be at once.
 func (r *replica) awaitApplied(index uint64, reqs []ReadRequest) {
-	if reqs = r.answerIndexes(index, reqs); len(reqs) == 0 {
+	if reqs = r.respondWithIndex(index, reqs); len(reqs) == 0 {
 		return
 	}
 	r.wait.Lock()
@@ -265,8 +265,8 @@ func (r *replica) awaitApplied(index uint64, reqs []ReadRequest) {
 	r.readyReads(reqs)
 }
 
-// answerIndexes completes the requests that asked for the index alone and returns the others.
-func (r *replica) answerIndexes(index uint64, reqs []ReadRequest) []ReadRequest {
+// respondWithIndex completes the requests that asked for the index alone and returns the others.
+func (r *replica) respondWithIndex(index uint64, reqs []ReadRequest) []ReadRequest {
 	first := 0
 	for first < len(reqs) && !reqs[first].IndexOnly {
 		first++
@@ -287,7 +287,7 @@ func (r *replica) answerIndexes(index uint64, reqs []ReadRequest) []ReadRequest 
 	if r.hasNotices.Load() { // the asking store waits until it has applied the index
 		r.store.call(r, func(r *replica) { r.store.workerOf(r.shard).out.sendNotices(r) })
 	}
-	r.completeReads(done, wire.Answer{Code: wire.OK, Arg: index})
+	r.completeReads(done, wire.Response{Code: wire.OK, Arg: index})
 	return rest
 }
 
@@ -317,31 +317,31 @@ func (r *replica) releaseReads() {
 
 func (r *replica) readyReads(reqs []ReadRequest) {
 	if why, bad := r.faultReason(); bad {
-		r.completeReads(reqs, answerText(wire.Failed, why))
+		r.completeReads(reqs, textResponse(wire.Failed, why))
 		return
 	}
 	if r.frozen.Load() != nil { // the freeze is published before the applied index that releases the reads
-		r.completeReads(reqs, r.store.merges.frozenAnswer())
+		r.completeReads(reqs, r.store.merges.frozenResponse())
 		return
 	}
 	r.store.metrics.readyReads.Add(float64(len(reqs)))
 	if slices.ContainsFunc(reqs, func(q ReadRequest) bool { return q.Trace != nil }) {
 		markReads(reqs, func(t *Trace) *mark { return &t.applied }, r.store.clock.Boot())
 	}
-	r.completeReads(reqs, wire.Answer{Code: wire.OK})
+	r.completeReads(reqs, wire.Response{Code: wire.OK})
 }
 
 // refuseReads answers the reads whose index is not known yet: those that are queued, and those whose question a former
 // leader has asked (R5). Confirmed reads stay valid and only wait for apply.
-func (r *replica) refuseReads(a wire.Answer) {
+func (r *replica) refuseReads(resp wire.Response) {
 	rw := &r.worker
 	reads := rw.reads
 	rw.reads = nil
 	indexes := rw.indexes
 	rw.indexes = nil
-	r.completeReads(reads, a)
+	r.completeReads(reads, resp)
 	for i := range indexes {
-		r.completeReads(indexes[i].reqs, a)
+		r.completeReads(indexes[i].reqs, resp)
 	}
 }
 
@@ -354,23 +354,23 @@ func (r *replica) expireReads(reqs []ReadRequest, now time.Duration) []ReadReque
 		}
 		return req.Deadline <= now
 	})
-	r.completeReads(late, wire.Answer{Code: wire.TimedOut})
+	r.completeReads(late, wire.Response{Code: wire.TimedOut})
 	return reqs
 }
 
-func (w *worker) sweepReads(r *replica) {
+func (w *worker) timeOutReads(r *replica) {
 	rw := &r.worker
 	rw.reads = r.expireReads(rw.reads, w.now)
 	for i := range rw.indexes {
 		// A question without reads stays in the list: raft keeps it too, and it counts against maxIndexes.
 		rw.indexes[i].reqs = r.expireReads(rw.indexes[i].reqs, w.now)
 	}
-	r.sweepWaiting(w.now)
+	r.timeOutWaiting(w.now)
 }
 
-// sweepWaiting answers the confirmed reads that are past their deadline. It returns true if others still wait. Any
+// timeOutWaiting answers the confirmed reads that are past their deadline. It returns true if others still wait. Any
 // goroutine may call it.
-func (r *replica) sweepWaiting(now time.Duration) bool {
+func (r *replica) timeOutWaiting(now time.Duration) bool {
 	r.wait.Lock()
 	all := r.wait.reads
 	r.wait.reads = nil

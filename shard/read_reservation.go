@@ -71,7 +71,7 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 	if len(replicas) == 0 {
 		return nil, 0, nil
 	}
-	shards, rests := make([]HeldShard, len(replicas)), make([]time.Duration, len(replicas))
+	shards, coolDowns := make([]HeldShard, len(replicas)), make([]time.Duration, len(replicas))
 	intents := make([]uint64, len(replicas))
 	if err := res.store.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
 		r, p := replicas[i], res.shareOf(w)
@@ -91,12 +91,12 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 			l.held = HeldShard{Desc: r.desc.Load()}
 			p.markWritten(l)
 		}
-		shards[i], rests[i] = l.held, w.holds.restOf(r)
+		shards[i], coolDowns[i] = l.held, w.holds.coolDownOf(r)
 	}); err != nil {
 		return nil, 0, err
 	}
 	res.store.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return intents[i] })
-	return slices.DeleteFunc(shards, func(h HeldShard) bool { return h.Desc == nil }), slices.Max(rests), nil
+	return slices.DeleteFunc(shards, func(h HeldShard) bool { return h.Desc == nil }), slices.Max(coolDowns), nil
 }
 
 // Pause stops the writes of the reserved shards for at most MaxHold. Once their commits are applied here, it returns the shards
@@ -217,7 +217,7 @@ func (res *Reservation) Seeding(spans wire.Spans) bool {
 // Due returns a timestamp up to which the rows of a paused shard have expired for good. A view cannot have them removed, as other
 // readers do (E1). So every clock that agrees with this one has passed that time, and no later reader finds such a row.
 func (res *Reservation) Due() uint64 {
-	return wire.StampAt(wire.TimeOf(res.store.locks.shared.Due()).Add(-clock.Precision))
+	return wire.TimestampAt(wire.TimeOf(res.store.locks.shared.Due()).Add(-clock.Precision))
 }
 
 // Confirm returns nil if no reserved shard had a newer leader when the call began (C3). Resume must have succeeded.
@@ -231,17 +231,17 @@ func (res *Reservation) Confirm(ctx context.Context) error {
 			}
 		}
 	}
-	answers, reqs := make(answerQueue, len(leaseless)), make([]ReadRequest, len(leaseless))
+	responses, reqs := make(responseQueue, len(leaseless)), make([]ReadRequest, len(leaseless))
 	for i, l := range leaseless {
-		reqs[i] = ReadRequest{Shard: l.r.shard, Req: uint64(i), IndexOnly: true, Waiter: answers}
+		reqs[i] = ReadRequest{Shard: l.r.shard, Req: uint64(i), IndexOnly: true, Waiter: responses}
 	}
 	s.ReadIndex(reqs)
 	for range leaseless {
 		select {
-		case a := <-answers:
-			l := leaseless[a.Req]
-			if a.Code != wire.OK {
-				return fmt.Errorf("%s cannot confirm its write pause: %s", l.r.shard, a.Code)
+		case resp := <-responses:
+			l := leaseless[resp.Req]
+			if resp.Code != wire.OK {
+				return fmt.Errorf("%s cannot confirm its write pause: %s", l.r.shard, resp.Code)
 			}
 			if s.replicas.serving(l.r.shard) != l.r || l.r.lead.Load().term != l.term {
 				return fmt.Errorf("%s has had an election during its write pause", l.r.shard)

@@ -72,10 +72,10 @@ func TestAPauseReportsOnlyTheShardsThatWereWrittenSinceTheSurvey(t *testing.T) {
 
 	busy, _ := c.reserve(lead)
 	version := c.put(7, "a", "2").Arg
-	if again := busy.pause(); len(again) != 1 || again[0].Index != surveyed[0].Index+1 || again[0].Stamp != version {
+	if again := busy.pause(); len(again) != 1 || again[0].Index != surveyed[0].Index+1 || again[0].Timestamp != version {
 		t.Errorf("after a write with version %d at index %d: %+v", version, surveyed[0].Index+1, again)
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "3"), a, 0)
 	c.settle()
 	if a.missing() != 1 {
@@ -94,10 +94,10 @@ func TestAPauseNeitherAwaitsNorCommitsTheEntriesInFlight(t *testing.T) {
 		version := c.put(7, "a", "2").Arg
 		res, _ := c.reserve(lead)
 		deliverAcks := c.holdMessages(lead)
-		a := newAnswers(t)
+		a := newResponses(t)
 		c.write(lead, op(wire.OpPut, 7, "a", "3"), a, 0)
 		c.settle()
-		if held := res.pause(); len(held) != 1 || held[0].Stamp != version {
+		if held := res.pause(); len(held) != 1 || held[0].Timestamp != version {
 			t.Fatalf("paused at %+v, want version %d", held, version)
 		}
 		overlapping, _ := c.reserve(lead)
@@ -202,8 +202,8 @@ func TestAFollowerIsCopiedAtThePauseIndexAfterWritesHaveGoneOn(t *testing.T) {
 	testutil.Must(t, leading.resume())
 	c.put(7, "a", "3")
 	c.put(7, "a", "4")
-	if stamp := follower.store.replicas.lookup(7).appliedState().Stamp; stamp > version {
-		t.Fatalf("the follower has applied version %d, and the cut has %d", stamp, version)
+	if timestamp := follower.store.replicas.lookup(7).appliedState().Timestamp; timestamp > version {
+		t.Fatalf("the follower has applied version %d, and the cut has %d", timestamp, version)
 	}
 	leading.pin()
 	if got := following.pin(Position{Shard: 7, Index: shards[0].Index, Wait: true}); !slices.Equal(got, []base.ShardID{7}) {

@@ -29,27 +29,27 @@ func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, fa
 
 func (s *Store) read(op *wire.Op, buf []byte, early bool) []byte {
 	if op.Past == wire.Timestamp {
-		return appendAnswer(buf, op, 0, s.timestamp(op))
+		return appendResponse(buf, op, 0, s.timestamp(op))
 	}
 	if op.AsksFormerReplica() {
 		return s.readDeparted(op, buf)
 	}
 	r := s.replicas.serving(op.Shard)
 	if r == nil {
-		return appendAnswer(buf, op, 0, s.absentFor(op))
+		return appendResponse(buf, op, 0, s.absentFor(op))
 	}
 	if why, bad := r.faultReason(); bad {
-		return appendAnswer(buf, op, 0, answerText(wire.Failed, why))
+		return appendResponse(buf, op, 0, textResponse(wire.Failed, why))
 	}
 	if err := op.Validate(); err != nil {
-		return appendAnswer(buf, op, 0, answerText(wire.Invalid, err.Error()))
+		return appendResponse(buf, op, 0, textResponse(wire.Invalid, err.Error()))
 	}
 	if !op.Code.IsRead() {
-		return appendAnswer(buf, op, 0, answerText(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
+		return appendResponse(buf, op, 0, textResponse(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
 	}
 	if op.Code == wire.OpScan && !op.ReadsPage() {
-		a := s.probe(r, op)
-		return appendAnswer(buf, op, r.desc.Load().Epoch.Version, a)
+		resp := s.probe(r, op)
+		return appendResponse(buf, op, r.desc.Load().Epoch.Version, resp)
 	}
 	at, t := len(buf), r.beginRead()
 	buf = s.readRows(r, op, buf, early)
@@ -67,8 +67,8 @@ func (s *Store) read(op *wire.Op, buf []byte, early bool) []byte {
 // last check notices a pause at any point before.
 func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, bool) {
 	if op.Past == wire.Timestamp {
-		if a := s.timestamp(op); a.Code == wire.OK {
-			return appendAnswer(buf, op, 0, a), true
+		if resp := s.timestamp(op); resp.Code == wire.OK {
+			return appendResponse(buf, op, 0, resp), true
 		}
 		return buf, false
 	}
@@ -107,9 +107,9 @@ func (r *replica) beginRead() timed {
 }
 
 // endRead counts a read. answer is the whole encoded answer.
-func (r *replica) endRead(t timed, op *wire.Op, answer []byte) {
+func (r *replica) endRead(t timed, op *wire.Op, response []byte) {
 	l := &r.load
-	l.CountAnswer(len(answer))
+	l.CountResponse(len(response))
 	if t.start == 0 {
 		return
 	}
@@ -119,32 +119,32 @@ func (r *replica) endRead(t timed, op *wire.Op, answer []byte) {
 		r.store.foldLoad(r, now)
 	}
 	if sm := l.Sampler(); sm != nil {
-		sm.Read(op, answer, now)
+		sm.Read(op, response, now)
 	}
 }
 
-func appendAnswer(buf []byte, op *wire.Op, version uint64, a wire.Answer) []byte {
-	a.Req, a.Version = op.Req, version
-	return a.Append(buf)
+func appendResponse(buf []byte, op *wire.Op, version uint64, resp wire.Response) []byte {
+	resp.Req, resp.Version = op.Req, version
+	return resp.Append(buf)
 }
 
 // found is what a read has found in its view.
 type found struct {
-	wire.Answer        // without its payload
-	out         []byte // ends with that payload, from start on
-	start       int
-	next        []byte // of a page; see wire.Answer.Page
-	newest      uint64 // version of its rows
-	due         dueRows
-	err         error
+	wire.Response        // without its payload
+	out           []byte // ends with that payload, from start on
+	start         int
+	next          []byte // of a page; see wire.Response.Page
+	newest        uint64 // version of its rows
+	due           dueRows
+	err           error
 }
 
 // readRows appends the answer to a valid Get or page.
 func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, early bool) []byte {
 	at, epoch := len(buf), r.desc.Load().Epoch.Version
-	f := found{out: append(buf, make([]byte, wire.AnswerHeaderSize)...), start: at + wire.AnswerHeaderSize}
+	f := found{out: append(buf, make([]byte, wire.ResponseHeaderSize)...), start: at + wire.ResponseHeaderSize}
 	if refusal, ok := s.find(r, op, epoch, early, &f); !ok {
-		return appendAnswer(f.out[:at], op, r.desc.Load().Epoch.Version, refusal)
+		return appendResponse(f.out[:at], op, r.desc.Load().Epoch.Version, refusal)
 	}
 	f.Req, f.Version = op.Req, epoch
 	f.Flags |= r.standbyFlag(op)
@@ -153,13 +153,13 @@ func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, early bool) []byte
 }
 
 // find takes a read through the gate, in the order that isolation.Gate explains. It fills f, or returns the refusal.
-func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found) (refusal wire.Answer, ok bool) {
+func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found) (refusal wire.Response, ok bool) {
 	if op.Past != wire.Present && op.Past != wire.PastRead && !s.trusts(op.At) {
 		return isolation.NeedsEntry(op.Began), false
 	}
-	var stamps wire.Stamps
-	if op.Flags&wire.FlagStamps != 0 && !op.Past.IsVersioned() {
-		stamps.Before = r.isolation.Before(op)
+	var timestamps wire.Timestamps
+	if op.Flags&wire.FlagTimestamps != 0 && !op.Past.IsVersioned() {
+		timestamps.Before = r.isolation.Before(op)
 	}
 	var gate isolation.Gate
 	if refusal, ok = r.isolation.Enter(&gate, op); !ok {
@@ -176,7 +176,7 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 		f.out, f.err = out, err
 		f.endRow(op, h, s.clock)
 	} else if it, err := s.engine.NewPage(op.Key, op.Value, op.Flags&wire.FlagReverse != 0, s.cfg.ScanWork); err != nil {
-		return answerText(wire.Failed, "open view: "+err.Error()), false
+		return textResponse(wire.Failed, "open view: "+err.Error()), false
 	} else {
 		gate.Opened()
 		s.readPage(op, it, early, f)
@@ -185,11 +185,11 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 		return refusal, false
 	}
 	if r.hidesResult(op, f, restoring) {
-		return answerText(wire.Invalid, wire.RestoringText), false
+		return textResponse(wire.Invalid, wire.RestoringText), false
 	}
 	if !gate.Free() {
 		if refusal, ok = gate.Check(f.span(op), f.newest); !ok && op.Past == wire.Recheck {
-			return wire.Answer{Code: wire.ConditionFailed}, false
+			return wire.Response{Code: wire.ConditionFailed}, false
 		} else if !ok {
 			return refusal, false
 		}
@@ -199,7 +199,7 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 		f.endRow(op, engine.ValueHeader{Version: row.Version}, s.clock)
 	}
 	if f.due.steps != nil {
-		return f.due.answer(), false
+		return f.due.response(), false
 	}
 	if opening.Version != 0 && max(f.newest, r.removed.Load()) <= opening.Version && gate.Clear(op.Span()) {
 		f.out, f.Lag = opening.Append(f.out), wire.AgeOf(0)
@@ -208,13 +208,13 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 			s.feeds.log.Begin(func() uint64 { return version })
 		}
 	}
-	if op.Flags&wire.FlagStamps == 0 && !op.Past.IsVersioned() {
+	if op.Flags&wire.FlagTimestamps == 0 && !op.Past.IsVersioned() {
 		return refusal, true
 	}
 
 	removed := r.removedFrom(op, f)
 	if !op.Past.IsVersioned() {
-		stamps.Removed = removed
+		timestamps.Removed = removed
 	} else if changed := max(f.newest, removed); changed > gate.Version {
 		if !s.readHistory(op, gate.Version, f) {
 			return s.historyLost(op, gate.Version), false
@@ -227,9 +227,9 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 				return refusal, false
 			}
 		}
-		stamps = wire.Stamps{Before: gate.Version, Removed: min(r.removedFrom(op, f), gate.Version)}
+		timestamps = wire.Timestamps{Before: gate.Version, Removed: min(r.removedFrom(op, f), gate.Version)}
 	} else {
-		stamps = wire.Stamps{Before: gate.Version, Removed: removed}
+		timestamps = wire.Timestamps{Before: gate.Version, Removed: removed}
 		if !gate.Outdated && op.Past != wire.PastRead {
 			f.Lag = wire.AgeOf(0)
 		}
@@ -237,8 +237,8 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 			f.Lag = wire.AgeOf(s.feeds.log.Age(op.Span(), changed))
 		}
 	}
-	if op.Flags&wire.FlagStamps != 0 {
-		f.out = stamps.Append(f.out)
+	if op.Flags&wire.FlagTimestamps != 0 {
+		f.out = timestamps.Append(f.out)
 		if op.Code == wire.OpGet && r.isolation.Contended(op.Key) {
 			f.Flags = wire.FlagContended
 		}
@@ -251,19 +251,19 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 
 // checkView makes the checks of rule V6, which follow the opening of a view. epoch is the descriptor's from before, and err the result of
 // reading the view. So a range that was given away before the view was opened is refused.
-func (r *replica) checkView(op *wire.Op, epoch uint64, err error) (refusal wire.Answer, ok bool) {
+func (r *replica) checkView(op *wire.Op, epoch uint64, err error) (refusal wire.Response, ok bool) {
 	switch {
 	case r.dataGoing.Load(): // the view may have found the data gone or replaced
 		return r.notLeader(), false
 	case r.frozen.Load() != nil: // the left neighbour may have owned the range by then
-		return r.store.merges.frozenAnswer(), false
+		return r.store.merges.frozenResponse(), false
 	case !r.serves(op, epoch):
 		return r.mismatchOf(op), false
 	case err == nil:
 		return refusal, true
 	}
 	r.store.faults.damaged(r, err)
-	return answerText(wire.Failed, "read: "+err.Error()), false
+	return textResponse(wire.Failed, "read: "+err.Error()), false
 }
 
 // removedFrom returns a stamp above which no row was removed that a read could have found (T9). The read has already opened its view.
@@ -280,29 +280,29 @@ func (r *replica) removedFrom(op *wire.Op, f *found) uint64 {
 }
 
 // historyLost is the answer to a read whose rows have changed and are no longer kept (T13).
-func (s *Store) historyLost(op *wire.Op, version uint64) wire.Answer {
+func (s *Store) historyLost(op *wire.Op, version uint64) wire.Response {
 	if op.Past == wire.ReadLatest { // a write has just overtaken it, and a later version will do
-		return wire.Answer{Code: wire.Busy, Arg: 1, Payload: []byte("the rows keep changing")}
+		return wire.Response{Code: wire.Busy, Arg: 1, Payload: []byte("the rows keep changing")}
 	}
 	cause := s.feeds.log.Cause(op.Span(), version, isReverse(op))
 	s.feeds.lost[cause].Inc()
-	return wire.Answer{Code: wire.ConditionFailed, Arg: uint64(cause)}
+	return wire.Response{Code: wire.ConditionFailed, Arg: uint64(cause)}
 }
 
 // readDeparted appends the answer to a read of the past of keys that the store has given up.
 func (s *Store) readDeparted(op *wire.Op, buf []byte) []byte {
 	departed := func() bool { return s.feeds.log.Departed(op.Span(), op.At, isReverse(op)) }
 	if op.Validate() != nil || !departed() {
-		return appendAnswer(buf, op, 0, wire.Answer{Code: wire.ConditionFailed})
+		return appendResponse(buf, op, 0, wire.Response{Code: wire.ConditionFailed})
 	}
 	at := len(buf)
-	f := found{out: append(buf, make([]byte, wire.AnswerHeaderSize)...), start: at + wire.AnswerHeaderSize}
+	f := found{out: append(buf, make([]byte, wire.ResponseHeaderSize)...), start: at + wire.ResponseHeaderSize}
 	// The departure is forgotten with the last pin that has the rows. A later pin would show them as absent.
 	if !s.readHistory(op, op.At, &f) || !departed() {
-		return appendAnswer(f.out[:at], op, 0, s.historyLost(op, op.At))
+		return appendResponse(f.out[:at], op, 0, s.historyLost(op, op.At))
 	}
-	if op.Flags&wire.FlagStamps != 0 {
-		f.out = wire.Stamps{Before: op.At, Removed: op.At}.Append(f.out)
+	if op.Flags&wire.FlagTimestamps != 0 {
+		f.out = wire.Timestamps{Before: op.At, Removed: op.At}.Append(f.out)
 	}
 	f.Req = op.Req
 	f.AppendHeader(f.out[:at], len(f.out)-f.start)
@@ -366,7 +366,7 @@ type cursor interface {
 	Key() []byte
 	Header() engine.ValueHeader
 	Value() []byte
-	Cut() (at []byte, cut bool)
+	StoppedAt() (at []byte, stopped bool)
 	Err() error
 	Close() error
 }
@@ -443,9 +443,9 @@ func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, mor
 			p.rows--
 			p.newest = max(p.newest, h.Version)
 		}
-		at, cut := it.Cut()
+		at, stopped := it.StoppedAt()
 		switch {
-		case !cut:
+		case !stopped:
 			return buf, false, nil, it.Err()
 		case p.early:
 			return buf, true, at, nil

@@ -17,29 +17,29 @@ func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 	for i := range 60 {
 		c.put(7, fmt.Sprintf("q%02d", i), "v")
 	}
-	n, done := c.leader(7), newAnswers(t)
+	n, done := c.leader(7), newResponses(t)
 	for i := range 50 {
 		c.write(n, op(wire.OpDelete, 7, fmt.Sprintf("q%02d", i), ""), done, 0)
 	}
 	c.settle()
 	scan := op(wire.OpScan, 7, "q", string(base.UserKey([]byte("r"))))
-	read := func(method func(*wire.Op, []byte) []byte) (a wire.Answer) {
+	read := func(method func(*wire.Op, []byte) []byte) (resp wire.Response) {
 		t.Helper()
-		if _, err := wire.DecodeAnswer(method(&scan, nil), &a); err != nil {
+		if _, err := wire.DecodeResponse(method(&scan, nil), &resp); err != nil {
 			t.Fatal(err)
 		}
-		return a
+		return resp
 	}
 	var row wire.Row
-	a := read(n.store.Read)
-	if _, err := wire.DecodeRow(a.Payload, &row); err != nil || string(row.Key[1:]) != "q50" || a.Flags&wire.FlagNext != 0 {
-		t.Errorf("a whole page: %q, flags %d, %v", row.Key, a.Flags, err)
+	resp := read(n.store.Read)
+	if _, err := wire.DecodeRow(resp.Payload, &row); err != nil || string(row.Key[1:]) != "q50" || resp.Flags&wire.FlagNext != 0 {
+		t.Errorf("a whole page: %q, flags %d, %v", row.Key, resp.Flags, err)
 	}
 	scan.Key = base.UserKey([]byte("p"))
 	rows, empty := 0, 0
 	for more := true; more; {
-		a = read(n.store.ReadPage)
-		found, next := a.Page()
+		resp = read(n.store.ReadPage)
+		found, next := resp.Page()
 		if len(found) == 0 {
 			empty++
 		}
@@ -50,7 +50,7 @@ func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 			}
 			found, rows = rest, rows+1
 		}
-		if more = a.Flags&wire.FlagMore != 0; more {
+		if more = resp.Flags&wire.FlagMore != 0; more {
 			if bytes.Compare(next, scan.Key) < 0 {
 				t.Fatalf("page from %q ended at %q", scan.Key, next)
 			}
@@ -74,10 +74,10 @@ func TestACappedPageHasNoRowThatExceedsItsSize(t *testing.T) {
 			t.Fatal(err)
 		}
 		scan.TakeScanTag()
-		var a wire.Answer
-		_, err := wire.DecodeAnswer(c.leader(7).store.ReadPage(&scan, nil), &a)
-		if err != nil || a.Code != wire.OK || (len(a.Payload) > 0) != wantsRow || (a.Flags&wire.FlagMore != 0) == wantsRow {
-			t.Errorf("capped %t: %s with %d bytes and the flags %d, %v", capped, a.Code, len(a.Payload), a.Flags, err)
+		var resp wire.Response
+		_, err := wire.DecodeResponse(c.leader(7).store.ReadPage(&scan, nil), &resp)
+		if err != nil || resp.Code != wire.OK || (len(resp.Payload) > 0) != wantsRow || (resp.Flags&wire.FlagMore != 0) == wantsRow {
+			t.Errorf("capped %t: %s with %d bytes and the flags %d, %v", capped, resp.Code, len(resp.Payload), resp.Flags, err)
 		}
 	}
 }

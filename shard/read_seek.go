@@ -41,13 +41,13 @@ func (s *Store) SeekRows(scan *wire.Op, use func(SeekFunc)) {
 	if restoring.meets(scan.Span()) || r.restoring.Load().meets(scan.Span()) {
 		return
 	}
-	var answer []byte
+	var response []byte
 	use(func(key []byte) (wire.Row, bool) {
 		t := r.beginRead()
 		h, value, _, err := view.Get(key)
 		get := wire.Op{Code: wire.OpGet, Key: key} // the load counts as that of a get
-		answer = appendAnswer(answer[:0], &get, epoch, wire.Answer{Payload: value})
-		r.endRead(t, &get, answer)
+		response = appendResponse(response[:0], &get, epoch, wire.Response{Payload: value})
+		r.endRead(t, &get, response)
 		return wire.Row{Key: key, Value: value, Version: h.Version}, err == nil && h.Expiry == 0
 	})
 }

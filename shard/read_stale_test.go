@@ -12,7 +12,7 @@ func TestALeaderServesStaleReadsBeyondItsLease(t *testing.T) {
 		c, lead := liveShard(t, nil)
 		_, r := lead.on()
 		r.followerReads.fresh.Store(nil)
-		a := newAnswers(t)
+		a := newResponses(t)
 		served := func(maxAge time.Duration) bool { return a.code(c.anyRead(lead, 7, 1, maxAge, a)) == wire.OK }
 		ok := !atOnce && served(time.Hour)
 		if atOnce {

@@ -15,13 +15,13 @@ import (
 
 // TimestampAsker is an IndexAsker that can also send a wire.TimestampOp to another store. It has the same contract.
 type TimestampAsker interface {
-	AskTimestamp(to base.StoreID, timeout time.Duration, done func(wire.Answer, error))
+	AskTimestamp(to base.StoreID, timeout time.Duration, done func(wire.Response, error))
 }
 
 // trusted returns the highest version that a client cannot have made up. A read at a higher one would push all later versions there.
 // It is above the ceiling that any store with a right clock may have, so an election elsewhere causes no request for a confirmation.
 func (s *Store) trusted() uint64 {
-	highestCeiling := wire.StampAt(s.clock.Wall().Add(ceilingLead + time.Second + 2*ceilingStep))
+	highestCeiling := wire.TimestampAt(s.clock.Wall().Add(ceilingLead + time.Second + 2*ceilingStep))
 	return max(s.locks.shared.Now(), s.recordedCeiling(), highestCeiling) + wire.ReadSlack
 }
 
@@ -30,12 +30,12 @@ func (s *Store) trusts(version uint64) bool {
 }
 
 // timestamp answers a wire.TimestampOp (T12).
-func (s *Store) timestamp(op *wire.Op) wire.Answer {
-	t := wire.NodeTime{Trusted: s.trusted(), Wall: wire.StampAt(s.clock.Wall()), Ceiling: s.recordedCeiling()}
+func (s *Store) timestamp(op *wire.Op) wire.Response {
+	t := wire.NodeTime{Trusted: s.trusted(), Wall: wire.TimestampAt(s.clock.Wall()), Ceiling: s.recordedCeiling()}
 	if peers := s.PeerStores(); len(peers) > 0 {
 		t.LastPeer = slices.Max(peers)
 	}
-	var a wire.Answer
+	var resp wire.Response
 	shared := &s.locks.shared
 	if renewal, renews := wire.RenewalOf(op); renews {
 		t.Logged = shared.Logged()
@@ -49,13 +49,13 @@ func (s *Store) timestamp(op *wire.Op) wire.Answer {
 		t.Trusted = max(t.Trusted, t.Logged)
 		shared.RaiseFloor(t.Logged) // from now on, the writes of this store stay out of the reader's past
 		if s.isStandby() {
-			a.Flags = wire.FlagStandby
+			resp.Flags = wire.FlagStandby
 		}
 	}
 	// A restart forgets the floor. The next process writes above its clock, its ceiling, and the floors of those who elect it.
 	t.Visible = shared.Visible(max(max(t.Wall, 1)-1, min(shared.Floor(), t.Ceiling)))
-	a.Payload = t.Encode()
-	return a
+	resp.Payload = t.Encode()
+	return resp
 }
 
 // renew keeps the history of a version that the store trusts.
@@ -65,11 +65,11 @@ func (s *Store) renew(renewal wire.Renewal) {
 }
 
 // probe answers a wire.PastProbe.
-func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
+func (s *Store) probe(r *replica, op *wire.Op) wire.Response {
 	epoch := r.desc.Load().Epoch.Version
 	p, refusal, ok := r.isolation.Probe(op)
-	if a, serves := r.checkView(op, epoch, nil); !serves {
-		return a
+	if resp, serves := r.checkView(op, epoch, nil); !serves {
+		return resp
 	} else if !ok {
 		return refusal
 	}
@@ -78,7 +78,7 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Answer {
 		r.isolation.RaiseFloor(p.Floor)
 	}
 	p.Logged = max(s.feeds.log.Begin(s.locks.shared.Logged), 1)
-	return wire.Answer{Flags: r.standbyFlag(op), Arg: uint64(s.cfg.Store), Payload: p.Encode()}
+	return wire.Response{Flags: r.standbyFlag(op), Arg: uint64(s.cfg.Store), Payload: p.Encode()}
 }
 
 // RaiseFloor gives all later writes of the store higher versions than one that a node has given out (T25).
@@ -91,7 +91,7 @@ func (s *Store) Trust(seen wire.Seen) wire.Seen {
 		return seen
 	}
 	responded := make(chan struct{})
-	s.confirmVersion(seen, func(wire.Answer) { close(responded) })
+	s.confirmVersion(seen, func(wire.Response) { close(responded) })
 	select {
 	case <-responded:
 	case <-time.After(s.cfg.IndexTimeout):
@@ -102,21 +102,21 @@ func (s *Store) Trust(seen wire.Seen) wire.Seen {
 // confirmVersion asks the node that a version comes from, and calls done with OK if the store trusts the version now.
 func (s *Store) confirmVersion(seen wire.Seen, done waiterFunc) {
 	version, issuer := seen.Version, base.StoreID(seen.Issuer)
-	future := answerText(wire.Invalid, fmt.Sprintf("version %d lies in the future: read at a version that a transaction has returned", version))
+	future := textResponse(wire.Invalid, fmt.Sprintf("version %d lies in the future: read at a version that a transaction has returned", version))
 	asker, ok := s.cfg.Indexes.(TimestampAsker)
 	if !ok || issuer == 0 || issuer == s.cfg.Store {
 		done(future)
 		return
 	}
-	asker.AskTimestamp(issuer, s.cfg.IndexTimeout, func(a wire.Answer, err error) {
-		switch t, ok := wire.NodeTimeOf(&a); {
+	asker.AskTimestamp(issuer, s.cfg.IndexTimeout, func(resp wire.Response, err error) {
+		switch t, ok := wire.NodeTimeOf(&resp); {
 		case err != nil || !ok:
-			done(answerText(wire.Unavailable, fmt.Sprintf("version %d is far ahead of this node's clock, and %s does not confirm it", version, issuer)))
+			done(textResponse(wire.Unavailable, fmt.Sprintf("version %d is far ahead of this node's clock, and %s does not confirm it", version, issuer)))
 		case t.Trusted < version:
 			done(future)
 		default:
 			s.locks.shared.RaiseFloor(version)
-			done(wire.Answer{})
+			done(wire.Response{})
 		}
 	})
 }
@@ -127,8 +127,8 @@ func (r *replica) logEntry(deadline time.Duration, done waiterFunc) {
 	now := s.clock.Boot()
 	req := WriteRequest{Shard: r.shard, Version: r.desc.Load().Epoch.Version, Raw: op.Append(nil), Deadline: s.deadline(deadline, now), Waiter: done}
 	op.Key = r.desc.Load().Start // for the sample of the load
-	if a, ok := r.enqueue(&req, &op, now); !ok {
-		r.complete(done, 0, a)
+	if resp, ok := r.enqueue(&req, &op, now); !ok {
+		r.complete(done, 0, resp)
 		return
 	}
 	s.pool.Enqueue(uint64(r.shard))

@@ -11,23 +11,23 @@ import (
 )
 
 // readAt reads a key at a version as a node does, with all waits.
-func (c *cluster) readAt(n *testNode, shard base.ShardID, key string, mode wire.PastMode, at uint64) (a wire.Answer) {
+func (c *cluster) readAt(n *testNode, shard base.ShardID, key string, mode wire.PastMode, at uint64) (resp wire.Response) {
 	c.t.Helper()
 	get := op(wire.OpGet, shard, key, "")
-	get.Version, get.Flags, get.Past, get.At = version(n, shard), wire.FlagStamps, mode, at
+	get.Version, get.Flags, get.Past, get.At = version(n, shard), wire.FlagTimestamps, mode, at
 	for {
-		if _, err := wire.DecodeAnswer(n.store.Read(&get, nil), &a); err != nil {
+		if _, err := wire.DecodeResponse(n.store.Read(&get, nil), &resp); err != nil {
 			c.t.Fatal(err)
 		}
-		if a.Flags&wire.FlagDue == 0 {
-			return a
+		if resp.Flags&wire.FlagDue == 0 {
+			return resp
 		}
-		get.NoteWait(&a)
-		logged := make(answerQueue, 1)
-		n.store.AwaitLocks(&get, &a, ReadRequest{Waiter: logged})
-		a = receive(c.until, "an entry for a read", logged)
-		if a.Code != wire.OK {
-			return a
+		get.NoteWait(&resp)
+		logged := make(responseQueue, 1)
+		n.store.AwaitLocks(&get, &resp, ReadRequest{Waiter: logged})
+		resp = receive(c.until, "an entry for a read", logged)
+		if resp.Code != wire.OK {
+			return resp
 		}
 	}
 }
@@ -35,7 +35,7 @@ func (c *cluster) readAt(n *testNode, shard base.ShardID, key string, mode wire.
 func (n *testNode) logged() uint64 { return n.store.locks.shared.Logged() }
 
 // aheadOf returns a version that lies a minute ahead of a store's clock.
-func aheadOf(n *testNode) uint64 { return wire.StampAt(n.Wall().Add(time.Minute)) }
+func aheadOf(n *testNode) uint64 { return wire.TimestampAt(n.Wall().Add(time.Minute)) }
 
 // Rule T19. The read is at the leader of shard 8, whose clock is a minute ahead of the others.
 func TestNoWriteGetsAVersionUpToARead(t *testing.T) {
@@ -74,8 +74,8 @@ func TestNoWriteGetsAVersionUpToARead(t *testing.T) {
 			leader.wallSkew = time.Minute
 			c.untilBelowCeiling(leader, 8, at)
 			index := leader.store.replicas.lookup(8).applied.Load()
-			if a := c.readAt(leader, 8, "x", wire.ReadAt, at); a.Code != wire.OK || leader.store.replicas.lookup(8).applied.Load() != index {
-				t.Fatalf("the read has the result %s %s, or has needed the log", a.Code, a.Payload)
+			if resp := c.readAt(leader, 8, "x", wire.ReadAt, at); resp.Code != wire.OK || leader.store.replicas.lookup(8).applied.Load() != index {
+				t.Fatalf("the read has the result %s %s, or has needed the log", resp.Code, resp.Payload)
 			}
 			leader.wallSkew = 0
 			if version := c.put(change(c, leader), "x", "new").Arg; version <= at {
@@ -95,8 +95,8 @@ func TestAnOnlyVoterWritesAboveItsReadsAfterARestart(t *testing.T) {
 		if ceiling {
 			c.untilBelowCeiling(n, 7, at)
 		}
-		if a := c.readAt(n, 7, "x", wire.ReadAt, at); a.Code != wire.NotFound {
-			t.Fatalf("%s %s", a.Code, a.Payload)
+		if resp := c.readAt(n, 7, "x", wire.ReadAt, at); resp.Code != wire.NotFound {
+			t.Fatalf("%s %s", resp.Code, resp.Payload)
 		}
 		c.crash(n, 0)
 		n.wallSkew = 0
@@ -109,10 +109,10 @@ func TestAnOnlyVoterWritesAboveItsReadsAfterARestart(t *testing.T) {
 
 func TestAReadCannotPushTheFloorIntoTheFuture(t *testing.T) {
 	c, leader := liveShard(t, nil)
-	if a := c.readAt(leader, 7, "a", wire.ReadAt, aheadOf(leader)); a.Code != wire.Invalid {
-		t.Errorf("the result is %s", a.Code)
+	if resp := c.readAt(leader, 7, "a", wire.ReadAt, aheadOf(leader)); resp.Code != wire.Invalid {
+		t.Errorf("the result is %s", resp.Code)
 	}
-	if version := c.put(7, "a", "").Arg; version > wire.StampAt(leader.Wall().Add(time.Second)) {
+	if version := c.put(7, "a", "").Arg; version > wire.TimestampAt(leader.Wall().Add(time.Second)) {
 		t.Errorf("the next write is %s ahead", wire.TimeOf(version).Sub(leader.Wall()))
 	}
 }
@@ -122,7 +122,7 @@ func TestLoggedCoversWritesWhoseVersionsComeFromElsewhere(t *testing.T) {
 	for name, write := range map[string]func(c lockTest, version uint64) wire.Op{
 		"resolve": func(c lockTest, version uint64) wire.Op {
 			c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
-			return resolveTry(1, version)
+			return resolveAttempt(1, version)
 		},
 		"replay": func(_ lockTest, version uint64) wire.Op {
 			o := op(wire.OpReplay, lockedShard, "b", string((&wire.Replay{Floor: version - 1, Steps: putSteps("b")}).Append(nil)))
@@ -146,7 +146,7 @@ func TestLoggedCoversWritesWhoseVersionsComeFromElsewhere(t *testing.T) {
 						c.crash(n, 0)
 						c.start(n)
 					}
-					if applied := n.store.replicas.lookup(lockedShard).appliedState().Stamp; applied >= version {
+					if applied := n.store.replicas.lookup(lockedShard).appliedState().Timestamp; applied >= version {
 						t.Fatalf("%s has applied the write", n.id)
 					}
 					if min(before, n.logged()) < version {
@@ -233,7 +233,7 @@ func TestAnOldPageWaitsForTheLocksOfAllItsKeys(t *testing.T) {
 		if page := store.ReadPage(&scan, nil); !wire.IsLocked(page) {
 			t.Errorf("the page has passed a batch that may commit at its version: %q", page)
 		}
-		c.want(c.send(resolveTry(1, at)), wire.OK)
+		c.want(c.send(resolveAttempt(1, at)), wire.OK)
 		if page := store.ReadPage(&scan, nil); !bytes.Contains(page, []byte("batch")) {
 			t.Errorf("the page lacks the batch: %q", page)
 		}

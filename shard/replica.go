@@ -54,7 +54,7 @@ type replica struct {
 	faulted    atomic.Pointer[faultCause]    // set once
 	frozen     atomic.Pointer[engine.Freeze] // nil: the shard is not frozen
 	frozenAt   atomic.Int64                  // Clock.Boot at which this object learned of the freeze
-	merged     atomic.Pointer[wire.Answer]   // answer to waiting requests once the shard is merged away; set once
+	merged     atomic.Pointer[wire.Response] // answer to waiting requests once the shard is merged away; set once
 	grant      atomic.Pointer[leaseGrant]    // to the leader that it follows; nil: none; written by its worker
 	lease      atomic.Pointer[lease]         // of this leader; nil: none
 	removed    atomic.Uint64                 // no row was removed at a higher stamp; stored before the removal shows
@@ -147,7 +147,7 @@ func (in *inbox) takeRareLocked() (out rareInbox) {
 
 type inMessage struct {
 	store base.StoreID
-	stamp raftwire.Stamp
+	ack   raftwire.LeaseAck
 	msg   raftpb.Message
 }
 
@@ -238,7 +238,7 @@ func (r *replica) learnPeer(id base.ReplicaID, s base.StoreID) {
 func (r *replica) newMachine(d *base.Descriptor, st engine.AppliedState) *apply.Machine {
 	m := apply.New(r.store.engine, d, st)
 	m.Sessions = r.store.locks.sessions
-	m.SetParts(r.isolation.Parts())
+	m.SetParticipants(r.isolation.Participants())
 	m.Mismatch = func(op *wire.Op) []byte { return r.mismatchOf(op).Payload }
 	return m
 }
@@ -275,22 +275,22 @@ func (r *replica) openRaft(applied uint64) (err error) {
 const maxCommittedPerReady = 2 << 20
 
 // notLeader is the answer that sends a client to the leader. If that leader is lost, the election of the next becomes urgent.
-func (r *replica) notLeader() wire.Answer {
-	a := wire.Answer{Code: wire.NotLeader}
+func (r *replica) notLeader() wire.Response {
+	resp := wire.Response{Code: wire.NotLeader}
 	down := r.wantLeader()
 	if l := r.lead.Load(); !l.leads && l.leader != r.id && !down { // V13: a leader that is no voter serves nobody
-		a.Arg = uint64(l.store)
+		resp.Arg = uint64(l.store)
 	}
-	return a
+	return resp
 }
 
 // epochMismatch is the answer to a client with an outdated route to [lo, hi), or to the key lo if hi is empty.
-func (r *replica) epochMismatch(lo, hi []byte) wire.Answer {
-	return wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, r.store.routes(r, lo, hi)...)}
+func (r *replica) epochMismatch(lo, hi []byte) wire.Response {
+	return wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, r.store.routes(r, lo, hi)...)}
 }
 
 // mismatchOf is epochMismatch for the keys of an operation.
-func (r *replica) mismatchOf(op *wire.Op) wire.Answer {
+func (r *replica) mismatchOf(op *wire.Op) wire.Response {
 	if op.Code.OnRange() {
 		return r.epochMismatch(op.Key, op.Value)
 	}
@@ -298,14 +298,14 @@ func (r *replica) mismatchOf(op *wire.Op) wire.Answer {
 }
 
 // complete answers a request. Only initialised replicas get requests.
-func (r *replica) complete(w Waiter, req uint64, a wire.Answer) {
-	a.Req = req
-	a.Version = r.desc.Load().Epoch.Version
-	w.Complete(req, a)
+func (r *replica) complete(w Waiter, req uint64, resp wire.Response) {
+	resp.Req = req
+	resp.Version = r.desc.Load().Epoch.Version
+	w.Complete(req, resp)
 }
 
-func answerText(c wire.Code, reason string) wire.Answer {
-	return wire.Answer{Code: c, Payload: []byte(reason)}
+func textResponse(c wire.Code, reason string) wire.Response {
+	return wire.Response{Code: c, Payload: []byte(reason)}
 }
 
 type raftLogger = raftlog.Logger[*replica]

@@ -124,7 +124,7 @@ func TestAfterARangeDeletionTheSizeShrinks(t *testing.T) {
 		if full < 8<<20 {
 			t.Fatalf("%d bytes", full)
 		}
-		a := newAnswers(t)
+		a := newResponses(t)
 		c.write(n, op(wire.OpDeleteRange, 7, "a", string(base.UserKey([]byte("b")))), a, 0)
 		c.until("the deletion", func() bool { return a.missing() == 0 })
 		// The engine would drop the rows by itself, but much later.
@@ -169,19 +169,19 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 	c := newCluster(t, 1, func(cfg *Config) { cfg.Split.Bytes = 2 << 20 })
 	c.create(desc(7, "", "", 1))
 	n := c.nodes[1]
-	ask := func(o wire.Op) wire.Answer {
+	ask := func(o wire.Op) wire.Response {
 		t.Helper()
-		a := newAnswers(t)
+		a := newResponses(t)
 		req := c.write(n, o, a, 0)
 		c.until("the answer", func() bool { return a.missing() == 0 })
 		ans, _ := a.of(req)
 		return ans
 	}
-	put := func(i int) wire.Answer {
+	put := func(i int) wire.Response {
 		return ask(op(wire.OpPut, 7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i)))
 	}
 	last := 0
-	var full wire.Answer
+	var full wire.Response
 	for ; full.Code == wire.OK; last++ {
 		if last > 1000 {
 			t.Fatal("16 MiB written, and no refusal")
@@ -206,8 +206,8 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 		"range deletion":               op(wire.OpDeleteRange, 7, "x", string(base.UserKey([]byte("y")))),
 		"delete that may record a row": recordingDelete("x00002"),
 	} {
-		if a := ask(o); a.Code != wire.OK {
-			t.Errorf("%s: %s %s", what, a.Code, a.Payload)
+		if resp := ask(o); resp.Code != wire.OK {
+			t.Errorf("%s: %s %s", what, resp.Code, resp.Payload)
 		}
 	}
 	if _, ok := c.get(7, "a00002"); !ok {
@@ -215,8 +215,8 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 	}
 	// A refusal does not end by itself.
 	c.clock.pass(time.Hour)
-	if a := put(last); a.Code != wire.Busy {
-		t.Fatalf("an hour later: %s", a.Code)
+	if resp := put(last); resp.Code != wire.Busy {
+		t.Fatalf("an hour later: %s", resp.Code)
 	}
 	// Part of the range is given away, as by a split. The machine keeps the range; only what is published counts here.
 	r := n.store.replicas.lookup(7)
@@ -224,8 +224,8 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 	d := whole.Clone()
 	d.Start = base.UserKey([]byte("a00200"))
 	r.desc.Store(d)
-	if a := put(last); a.Code != wire.OK {
-		t.Errorf("after three quarters of the range are gone: %s %s", a.Code, a.Payload)
+	if resp := put(last); resp.Code != wire.OK {
+		t.Errorf("after three quarters of the range are gone: %s %s", resp.Code, resp.Payload)
 	}
 	r.desc.Store(whole)
 	again := wire.OK
@@ -237,12 +237,12 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 		t.Errorf("with all of the range again: %s", again)
 	}
 	n.store.SetSplitLimits(SplitLimits{Bytes: 4 << 20})
-	if a := put(last); a.Code != wire.OK {
-		t.Errorf("with a higher limit: %s", a.Code)
+	if resp := put(last); resp.Code != wire.OK {
+		t.Errorf("with a higher limit: %s", resp.Code)
 	}
 	n.store.SetSplitLimits(SplitLimits{Bytes: -1})
-	if a := put(last); a.Code != wire.OK {
-		t.Errorf("without a limit: %s", a.Code)
+	if resp := put(last); resp.Code != wire.OK {
+		t.Errorf("without a limit: %s", resp.Code)
 	}
 }
 
@@ -255,7 +255,7 @@ func TestTheMetaShardIsNeverRefusedForItsSize(t *testing.T) {
 	for i := range 20 {
 		o := wire.Op{Code: wire.OpPut, Shard: base.MetaShard, Version: 1,
 			Key: append(base.SystemStart(), byte(i)), Value: []byte(incompressible(16<<10, i))}
-		a := newAnswers(t)
+		a := newResponses(t)
 		req := c.write(n, o, a, 0)
 		c.until("the answer", func() bool { return a.missing() == 0 })
 		if ans, _ := a.of(req); ans.Code != wire.OK {
@@ -272,7 +272,7 @@ func TestMetricsShowSizesAndFullShardsWithoutNamingAny(t *testing.T) {
 	c.create(desc(8, "m", "", 1))
 	n := c.nodes[1]
 	for i := range 200 {
-		a := newAnswers(t)
+		a := newResponses(t)
 		c.write(n, op(wire.OpPut, 7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i)), a, 0)
 		c.until("the answer", func() bool { return a.missing() == 0 })
 	}

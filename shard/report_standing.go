@@ -34,8 +34,8 @@ func (s *Store) refusal(r *replica) string {
 		return ""
 	}
 	if tight {
-		if answer, ok := s.space.CheckGrowth(r.forSpace()); !ok {
-			return string(answer.Payload)
+		if response, ok := s.space.CheckGrowth(r.forSpace()); !ok {
+			return string(response.Payload)
 		}
 	}
 	if full {

@@ -57,7 +57,7 @@ type Status struct {
 	FirstIndex  uint64
 	LastIndex   uint64
 	LogBytes    uint64
-	Stamp       uint64 // highest version stamp applied
+	Timestamp   uint64 // highest version stamp applied
 	Conf        raftpb.ConfState
 	QueuedBytes int64 // writes not proposed
 	ApplyBytes  int64 // committed entries handed to apply
@@ -111,7 +111,7 @@ func (s *Store) Status(shard base.ShardID) (Status, bool) {
 	}
 	st := r.appliedState()
 	out := Status{
-		Summary: s.summary(r), Vote: r.vote.Load(), Commit: r.commit.Load(), Stamp: st.Stamp, Conf: st.Conf,
+		Summary: s.summary(r), Vote: r.vote.Load(), Commit: r.commit.Load(), Timestamp: st.Timestamp, Conf: st.Conf,
 		QueuedBytes: r.in.writeBytes.Load(), ApplyBytes: r.applyQueue.bytes.Load(), Reads: r.in.readCount.Load(),
 	}
 	if r.worker.log != nil { // set once, before this object is published
@@ -123,11 +123,11 @@ func (s *Store) Status(shard base.ShardID) (Status, bool) {
 
 // AppliedState describes how far a local replica has applied its log.
 type AppliedState struct {
-	Replica base.ReplicaID
-	Applied uint64 // the index
-	Stamp   uint64 // the highest version
-	Desc    *base.Descriptor
-	Freeze  *engine.Freeze // nil: it is not frozen for a merge. On disk, synced
+	Replica   base.ReplicaID
+	Applied   uint64 // the index
+	Timestamp uint64 // the highest version
+	Desc      *base.Descriptor
+	Freeze    *engine.Freeze // nil: it is not frozen for a merge. On disk, synced
 }
 
 // Confirms reports whether the replica is frozen for a merge by the entry at index.
@@ -145,7 +145,7 @@ func (s *Store) AppliedState(shard base.ShardID) (AppliedState, error) {
 }
 
 func appliedStateOf(r *replica) AppliedState {
-	return AppliedState{Replica: r.id, Applied: r.applied.Load(), Stamp: r.appliedState().Stamp, Desc: r.desc.Load(), Freeze: r.frozen.Load()}
+	return AppliedState{Replica: r.id, Applied: r.applied.Load(), Timestamp: r.appliedState().Timestamp, Desc: r.desc.Load(), Freeze: r.frozen.Load()}
 }
 
 // Progress asks a leader's worker how far the other replicas are. The result is empty if this store does not lead the
@@ -173,7 +173,7 @@ var progressStates = [...]string{tracker.StateProbe: "probe", tracker.StateRepli
 // heardLately reports whether a follower has responded within an election timeout. Raft clears its own mark once per timeout, so a
 // caller with the same period could always find that mark cleared.
 func (r *replica) heardLately(id base.ReplicaID, now time.Duration) bool {
-	s := r.worker.leading.stampOf(id)
+	s := r.worker.leading.ackOf(id)
 	return s.replica == id && now-s.heard < time.Duration(r.store.cfg.ElectionTick)*r.store.cfg.Tick
 }
 

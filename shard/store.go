@@ -126,7 +126,7 @@ func (s *Store) initParts() {
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(s)
 	s.space = space.New(space.Config{
-		Self: cfg.Store, Leases: s.hasLeases(), Alive: s.answers, Upkeep: cfg.Upkeep, Describe: s.engine.DescribeSpace,
+		Self: cfg.Store, Leases: s.hasLeases(), Alive: s.responds, Upkeep: cfg.Upkeep, Describe: s.engine.DescribeSpace,
 	})
 	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
 	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, admissions: &s.admissions, clock: s.clock, log: s.log}
@@ -305,7 +305,7 @@ const maxMismatchDescs = 64
 // absent is the answer for a shard without a replica here. If other shards here own a part of [lo, hi), or the key lo,
 // the shard was merged into one of them or was split off here. The answer names them, so that the client can ask them
 // instead.
-func (s *Store) absent(lo, hi []byte) wire.Answer {
+func (s *Store) absent(lo, hi []byte) wire.Response {
 	s.metrics.refused(wire.ShardNotFound)
 	var others []*base.Descriptor
 	if len(lo) > 0 {
@@ -317,13 +317,13 @@ func (s *Store) absent(lo, hi []byte) wire.Answer {
 		s.replicas.RUnlock()
 	}
 	if len(others) == 0 {
-		return wire.Answer{Code: wire.ShardNotFound}
+		return wire.Response{Code: wire.ShardNotFound}
 	}
-	return wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, others...)}
+	return wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, others...)}
 }
 
 // absentFor is absent for the keys of an operation.
-func (s *Store) absentFor(op *wire.Op) wire.Answer {
+func (s *Store) absentFor(op *wire.Op) wire.Response {
 	if op.Code.OnRange() {
 		return s.absent(op.Key, op.Value)
 	}

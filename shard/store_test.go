@@ -108,14 +108,14 @@ func TestRefusalsAreDefiniteAndNameTheWayOut(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "b", "d", 1, 2, 3))
 	lead := c.leader(7)
-	a := newAnswers(t)
+	a := newResponses(t)
 	var follower *testNode
 	c.each(func(n *testNode) {
 		if n != lead {
 			follower = n
 		}
 	})
-	check := func(what string, req uint64, code wire.Code) wire.Answer {
+	check := func(what string, req uint64, code wire.Code) wire.Response {
 		t.Helper()
 		ans, ok := a.of(req)
 		if !ok || ans.Code != code {
@@ -154,9 +154,9 @@ func TestRefusalsAreDefiniteAndNameTheWayOut(t *testing.T) {
 }
 
 // single waits for one answer.
-type single chan wire.Answer
+type single chan wire.Response
 
-func (s single) Complete(_ uint64, a wire.Answer) { s <- a }
+func (s single) Complete(_ uint64, resp wire.Response) { s <- resp }
 
 // running is a cluster whose stores run on their own goroutines.
 type running struct {
@@ -231,46 +231,46 @@ func (run *running) stop(tb testing.TB) {
 }
 
 // afterRedirection returns the index of the next store to ask. It pauses, because virtual time stands still while a client spins.
-func afterRedirection(at int, a wire.Answer) int {
+func afterRedirection(at int, resp wire.Response) int {
 	time.Sleep(time.Millisecond)
-	if a.Arg > 0 {
-		return int(a.Arg) - 1
+	if resp.Arg > 0 {
+		return int(resp.Arg) - 1
 	}
 	return at + 1
 }
 
 // do sends a write to whoever leads, until it has an answer that is not a redirection.
-func (run *running) do(o wire.Op) wire.Answer {
+func (run *running) do(o wire.Op) wire.Response {
 	at := int(o.Shard)
 	for {
 		ch := make(single, 1)
 		s := run.stores[at%len(run.stores)]
 		s.Write([]WriteRequest{{Shard: o.Shard, Version: 1, Req: 1, Raw: o.Append(nil), Waiter: ch}})
-		a := <-ch
-		if a.Code != wire.NotLeader {
-			return a
+		resp := <-ch
+		if resp.Code != wire.NotLeader {
+			return resp
 		}
-		at = afterRedirection(at, a)
+		at = afterRedirection(at, resp)
 	}
 }
 
-func (run *running) read(o wire.Op) wire.Answer {
+func (run *running) read(o wire.Op) wire.Response {
 	at := int(o.Shard)
 	for {
 		ch := make(single, 1)
 		s := run.stores[at%len(run.stores)]
 		s.ReadIndex([]ReadRequest{{Shard: o.Shard, Version: 1, Req: 1, Waiter: ch}})
-		a := <-ch
+		resp := <-ch
 		switch {
-		case a.Code == wire.OK:
-			if _, err := wire.DecodeAnswer(s.Read(&o, nil), &a); err != nil {
-				a = answerText(wire.Invalid, err.Error())
+		case resp.Code == wire.OK:
+			if _, err := wire.DecodeResponse(s.Read(&o, nil), &resp); err != nil {
+				resp = textResponse(wire.Invalid, err.Error())
 			}
-			return a
-		case a.Code != wire.NotLeader:
-			return a
+			return resp
+		case resp.Code != wire.NotLeader:
+			return resp
 		}
-		at = afterRedirection(at, a)
+		at = afterRedirection(at, resp)
 	}
 }
 
@@ -292,12 +292,12 @@ func testRunningStores(t *testing.T) {
 			for i := range each {
 				g := (cl + i) % groups
 				key := fmt.Sprintf("%d/%d", g, cl)
-				if a := run.do(op(wire.OpPut, shardID(10+g), key, fmt.Sprint(i))); a.Code != wire.OK {
-					t.Errorf("put: %s %s", a.Code, a.Payload)
+				if resp := run.do(op(wire.OpPut, shardID(10+g), key, fmt.Sprint(i))); resp.Code != wire.OK {
+					t.Errorf("put: %s %s", resp.Code, resp.Payload)
 				}
-				a := run.read(op(wire.OpGet, shardID(10+g), key, ""))
-				if a.Code != wire.OK || string(a.Payload) != fmt.Sprint(i) {
-					t.Errorf("own write %d is not read: %s %q", i, a.Code, a.Payload)
+				resp := run.read(op(wire.OpGet, shardID(10+g), key, ""))
+				if resp.Code != wire.OK || string(resp.Payload) != fmt.Sprint(i) {
+					t.Errorf("own write %d is not read: %s %q", i, resp.Code, resp.Payload)
 				}
 			}
 		})
@@ -326,8 +326,8 @@ func testRunningStores(t *testing.T) {
 	ch := make(single, 1)
 	o := op(wire.OpPut, 10, "0", "x")
 	run.stores[0].Write([]WriteRequest{{Shard: 10, Version: 1, Req: 1, Raw: o.Append(nil), Waiter: ch}})
-	if a := <-ch; a.Code != wire.Unavailable {
-		t.Fatalf("after the stop: %s", a.Code)
+	if resp := <-ch; resp.Code != wire.Unavailable {
+		t.Fatalf("after the stop: %s", resp.Code)
 	}
 }
 
@@ -338,15 +338,15 @@ func TestScansArePagedBoundedAndCheckedAgainstTheRange(t *testing.T) {
 		c.put(7, fmt.Sprintf("a%02d", i), fmt.Sprintf("%0100d", i))
 	}
 	s := c.nodes[1].store
-	scan := func(lo, hi string, rows, bytes uint32, flags uint8) (wire.Answer, []wire.Row) {
+	scan := func(lo, hi string, rows, bytes uint32, flags uint8) (wire.Response, []wire.Row) {
 		o := op(wire.OpScan, 7, lo, "")
 		o.Value, o.Arg, o.Flags, o.Req = base.UserKey([]byte(hi)), wire.ScanArg(rows, bytes), flags, 42
-		var a wire.Answer
-		if rest, err := wire.DecodeAnswer(s.Read(&o, []byte("before"))[6:], &a); err != nil || len(rest) > 0 {
+		var resp wire.Response
+		if rest, err := wire.DecodeResponse(s.Read(&o, []byte("before"))[6:], &resp); err != nil || len(rest) > 0 {
 			t.Fatalf("%v, %d bytes behind the answer", err, len(rest))
 		}
 		var out []wire.Row
-		for b := a.Payload; a.Code == wire.OK && len(b) > 0; {
+		for b := resp.Payload; resp.Code == wire.OK && len(b) > 0; {
 			var r wire.Row
 			rest, err := wire.DecodeRow(b, &r)
 			if err != nil {
@@ -354,26 +354,26 @@ func TestScansArePagedBoundedAndCheckedAgainstTheRange(t *testing.T) {
 			}
 			out, b = append(out, r), rest
 		}
-		return a, out
+		return resp, out
 	}
-	if a, rows := scan("a", "b", 0, 0, 0); len(rows) != 30 || a.Flags != 0 || a.Req != 42 || a.Version != 1 {
-		t.Fatalf("%d rows, flags %d, req %d", len(rows), a.Flags, a.Req)
+	if resp, rows := scan("a", "b", 0, 0, 0); len(rows) != 30 || resp.Flags != 0 || resp.Req != 42 || resp.Version != 1 {
+		t.Fatalf("%d rows, flags %d, req %d", len(rows), resp.Flags, resp.Req)
 	}
-	if a, rows := scan("a", "b", 7, 0, wire.FlagReverse); len(rows) != 7 || a.Flags != wire.FlagMore ||
+	if resp, rows := scan("a", "b", 7, 0, wire.FlagReverse); len(rows) != 7 || resp.Flags != wire.FlagMore ||
 		string(rows[0].Key[1:]) != "a29" {
-		t.Fatalf("%d rows, flags %d", len(rows), a.Flags)
+		t.Fatalf("%d rows, flags %d", len(rows), resp.Flags)
 	}
-	if a, rows := scan("a", "b", 0, 1000, 0); len(rows) != 8 || a.Flags != wire.FlagMore {
-		t.Fatalf("%d rows of 119 bytes in a page of 1000, flags %d", len(rows), a.Flags)
+	if resp, rows := scan("a", "b", 0, 1000, 0); len(rows) != 8 || resp.Flags != wire.FlagMore {
+		t.Fatalf("%d rows of 119 bytes in a page of 1000, flags %d", len(rows), resp.Flags)
 	}
 	_, rows := scan("a", "b", 0, 1, wire.FlagKeysOnly)
 	if len(rows) != 1 || len(rows[0].Value) != 0 || rows[0].Version == 0 {
 		t.Fatalf("a page always holds a row: %d", len(rows))
 	}
-	if a, _ := scan("a", "d", 0, 0, 0); a.Code != wire.EpochMismatch {
-		t.Fatalf("beyond the range: %s", a.Code)
+	if resp, _ := scan("a", "d", 0, 0, 0); resp.Code != wire.EpochMismatch {
+		t.Fatalf("beyond the range: %s", resp.Code)
 	}
-	if a, rows := scan("b", "bb", 0, 0, 0); a.Code != wire.OK || len(rows) != 0 {
-		t.Fatalf("empty range: %s, %d rows", a.Code, len(rows))
+	if resp, rows := scan("b", "bb", 0, 0, 0); resp.Code != wire.OK || len(rows) != 0 {
+		t.Fatalf("empty range: %s, %d rows", resp.Code, len(rows))
 	}
 }

@@ -31,8 +31,8 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 		t.Helper()
 		step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: []byte{mib}}
 		write := op(wire.OpBatch, 7, "a", string(step.Append(nil)))
-		if a, _ := leader.store.replicas.lookup(7).refuseForSpace(&write); a.Code != code || a.Arg != arg {
-			t.Errorf("%s: %s with %d, want %s with %d", what, a.Code, a.Arg, code, arg)
+		if resp, _ := leader.store.replicas.lookup(7).refuseForSpace(&write); resp.Code != code || resp.Arg != arg {
+			t.Errorf("%s: %s with %d, want %s with %d", what, resp.Code, resp.Arg, code, arg)
 		}
 	}
 
@@ -42,8 +42,8 @@ func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
 	step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: make([]byte, 1<<20)}
 	owed := op(wire.OpFenced, 7, "a", string(step.Append(nil)))
 	owed.Flags = wire.FlagOwed
-	if a, ok := leader.store.replicas.lookup(7).refuseForSpace(&owed); !ok {
-		t.Errorf("rows that are committed elsewhere get %s", a.Code)
+	if resp, ok := leader.store.replicas.lookup(7).refuseForSpace(&owed); !ok {
+		t.Errorf("rows that are committed elsewhere get %s", resp.Code)
 	}
 	setLevels(engine.SpaceOK, engine.SpaceOK)
 	setLevels(engine.SpaceOK, engine.SpaceCritical)
@@ -75,8 +75,8 @@ func TestADeleteThatMayRecordARowTakesSpareBytes(t *testing.T) {
 	space, r := leader.store.space, leader.store.replicas.lookup(7)
 	want := func(what string, write wire.Op, code wire.Code) {
 		t.Helper()
-		if a, _ := r.refuseForSpace(&write); a.Code != code {
-			t.Errorf("%s: %s, want %s", what, a.Code, code)
+		if resp, _ := r.refuseForSpace(&write); resp.Code != code {
+			t.Errorf("%s: %s, want %s", what, resp.Code, code)
 		}
 	}
 	space.SetLevel(engine.SpaceLow)

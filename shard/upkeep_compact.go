@@ -81,7 +81,7 @@ func (c *logCompactor) compact(r *replica, ticks int) (done bool) {
 	if len(rw.sending())+len(rw.catching()) > 0 {
 		c.movePins(r)
 	}
-	first, to, at := c.cut(r)
+	first, to, at := c.truncation(r)
 	if at == nil || rw.readyInFlight() {
 		return at == nil
 	}
@@ -103,9 +103,9 @@ func (c *logCompactor) compact(r *replica, ticks int) (done bool) {
 	return true
 }
 
-// cut returns where the replica's log would be truncated now: from first to to, with the configuration at to. conf is
+// truncation returns where the replica's log would be truncated now: from first to to, with the configuration at to. conf is
 // nil if the log stays as it is.
-func (c *logCompactor) cut(r *replica) (first, to uint64, conf *raftpb.ConfState) {
+func (c *logCompactor) truncation(r *replica) (first, to uint64, conf *raftpb.ConfState) {
 	rw, cfg := &r.worker, &c.w.store.cfg
 	if first, _ = rw.log.Bounds(); rw.compaction.ingested >= first {
 		known, _ := rw.history.first()
@@ -122,18 +122,18 @@ func (c *logCompactor) cut(r *replica) (first, to uint64, conf *raftpb.ConfState
 		budget = c.budget(r)
 	}
 	if keep := min(budget, c.spareLevel); keep < budget && bytes > keep {
-		if first, to, conf = c.cutTo(r, keep, true); conf != nil {
+		if first, to, conf = c.truncationFor(r, keep, true); conf != nil {
 			return first, to, conf
 		}
 	}
 	if bytes <= budget {
 		return 0, 0, nil
 	}
-	return c.cutTo(r, budget, false)
+	return c.truncationFor(r, budget, false)
 }
 
-// cutTo does the work of cut for a log over a budget. With spare set, it cuts only what no member lacks.
-func (c *logCompactor) cutTo(r *replica, budget uint64, spare bool) (first, to uint64, conf *raftpb.ConfState) {
+// truncationFor does the work of cut for a log over a budget. With spare set, it cuts only what no member lacks.
+func (c *logCompactor) truncationFor(r *replica, budget uint64, spare bool) (first, to uint64, conf *raftpb.ConfState) {
 	rw := &r.worker
 	bytes := rw.log.Bytes()
 	first, last := rw.log.Bounds()
@@ -283,7 +283,7 @@ func (c *logCompactor) levelLogs() {
 		if rw.awake() || rw.waking || rw.disposed() || rw.parked() || rw.inflight() || r.uninitialised() || r.logBytes() <= c.logLevel {
 			continue
 		}
-		if _, _, conf := c.cut(r); conf != nil { // a log that cannot be cut would wake the replica in vain, again and again
+		if _, _, conf := c.truncation(r); conf != nil { // a log that cannot be cut would wake the replica in vain, again and again
 			c.w.queue.addWake(r, 0)
 		}
 	}

@@ -28,7 +28,7 @@ func small(cfg *Config) {
 func (c *cluster) fill(shard base.ShardID, bytes int) {
 	c.t.Helper()
 	c.until("a leader", func() bool { return c.leader(shard) != nil })
-	a := newAnswers(c.t)
+	a := newResponses(c.t)
 	value := strings.Repeat("v", 450)
 	n := c.leader(shard)
 	for i := range bytes / 512 {
@@ -308,7 +308,7 @@ func TestNothingIsTruncatedThatIsNotApplied(t *testing.T) {
 	n := c.nodes[1]
 	applied := n.store.replicas.lookup(7).applied.Load()
 	n.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	for range 200 {
 		c.write(n, op(wire.OpPut, 7, "k", strings.Repeat("v", 450)), a, time.Hour)
 	}
@@ -339,7 +339,7 @@ func TestTheStoreCapLowersTheLargestLogsFirst(t *testing.T) {
 		for id, size := range sizes {
 			if round*512 < size {
 				key := string(rune('a' + int(id-10)))
-				a := newAnswers(t)
+				a := newResponses(t)
 				c.write(n, op(wire.OpPut, id, key, strings.Repeat("v", 900)), a, time.Hour)
 			}
 		}
@@ -414,7 +414,7 @@ func TestATruncationKeepsTheConfigurationAtItsIndex(t *testing.T) {
 			c.mustChange(7, changes[i/10]...)
 			c.shapes(7, []string{"3 next 4: 1v 2v 3v", "5 next 4: 1v 2v 3l", "7 next 4: 1v 2v 3v", "9 next 4: 1v 2v 3l"}[i/10])
 		}
-		a := newAnswers(t)
+		a := newResponses(t)
 		for range 8 {
 			c.write(c.leader(7), op(wire.OpPut, 7, "k", strings.Repeat("v", 450)), a, time.Hour)
 			c.settle()

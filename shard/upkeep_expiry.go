@@ -32,10 +32,10 @@ const reclaimAfter = 10 * time.Second
 // entryTime returns the timestamp for a leader's next entries, and by how much the true time may be ahead of it. A TTL that starts in
 // such an entry must be longer by that doubt. known is false until the store has heard a second clock, unless the shard has no second
 // voter. It runs on the worker.
-func (r *replica) entryTime() (stamp uint64, doubt time.Duration, known bool) {
+func (r *replica) entryTime() (timestamp uint64, doubt time.Duration, known bool) {
 	agreed := r.store.cfg.Agreed
 	if agreed == nil {
-		return wire.StampAt(r.store.clock.Wall()), 0, true
+		return wire.TimestampAt(r.store.clock.Wall()), 0, true
 	}
 	b := agreed.Bounds()
 	isSelf := func(id base.StoreID) bool { return id == r.store.cfg.Store }
@@ -43,7 +43,7 @@ func (r *replica) entryTime() (stamp uint64, doubt time.Duration, known bool) {
 		agreed.Survey()
 		return 0, 0, false
 	}
-	return wire.StampAt(b.Earliest), b.Latest.Sub(b.Earliest), true
+	return wire.TimestampAt(b.Earliest), b.Latest.Sub(b.Earliest), true
 }
 
 // dueRows collects the expired rows that must be removed before a read is served.
@@ -59,7 +59,7 @@ func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
 		return false
 	}
 	if d.now == 0 {
-		d.now = wire.StampAt(d.clock.Wall().Add(-time.Duration(op.MaxAge) * time.Millisecond))
+		d.now = wire.TimestampAt(d.clock.Wall().Add(-time.Duration(op.MaxAge) * time.Millisecond))
 		if op.Began != 0 { // or a scan would never end where rows expire all the time
 			d.now = min(d.now, op.Began)
 		}
@@ -71,10 +71,10 @@ func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
 	return true
 }
 
-func (d *dueRows) answer() wire.Answer {
-	a := isolation.NeedsEntry(d.now)
-	a.Payload = d.steps
-	return a
+func (d *dueRows) response() wire.Response {
+	resp := isolation.NeedsEntry(d.now)
+	resp.Payload = d.steps
+	return resp
 }
 
 // sweeper finds expired rows and proposes their removal.
@@ -107,25 +107,25 @@ func (w *sweeper) init(reg prometheus.Registerer) {
 		func() float64 { return float64(w.engine.ExpiredRows()) })
 }
 
-type waiterFunc func(wire.Answer)
+type waiterFunc func(wire.Response)
 
 // Complete implements Waiter.
-func (f waiterFunc) Complete(_ uint64, a wire.Answer) { f(a) }
+func (f waiterFunc) Complete(_ uint64, resp wire.Response) { f(resp) }
 
 // awaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too.
-func (s *Store) awaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
-	done := func(a wire.Answer) {
-		if a.Req = req.Req; a.Code == wire.Ambiguous {
-			a.Code = wire.Unavailable
+func (s *Store) awaitExpiry(op *wire.Op, due *wire.Response, req ReadRequest) {
+	done := func(resp wire.Response) {
+		if resp.Req = req.Req; resp.Code == wire.Ambiguous {
+			resp.Code = wire.Unavailable
 		}
-		req.Waiter.Complete(req.Req, a)
+		req.Waiter.Complete(req.Req, resp)
 	}
 	r := s.replicas.serving(op.Shard)
 	switch {
 	case len(due.Payload) == 0 && !s.trusts(op.At):
 		s.confirmVersion(wire.Seen{Version: op.At, Issuer: op.Issuer}, done)
 	case op.Past == wire.Timestamp: // the store has come to trust its version
-		done(wire.Answer{})
+		done(wire.Response{})
 	case r == nil:
 		done(s.absentFor(op))
 	case len(due.Payload) == 0:
@@ -145,7 +145,7 @@ func (w *sweeper) expire(op wire.Op, deadline time.Duration, done waiterFunc) {
 	w.write([]WriteRequest{{Shard: op.Shard, Version: op.Version, Raw: op.Append(nil), Deadline: deadline, Waiter: done}})
 }
 
-func (w *sweeper) now() uint64 { return wire.StampAt(w.clock.Wall()) }
+func (w *sweeper) now() uint64 { return wire.TimestampAt(w.clock.Wall()) }
 
 // runSweeps goes over each entry once, when it is due, and sleeps in between.
 func (w *sweeper) runSweeps(ctx context.Context) {
@@ -312,14 +312,14 @@ func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(r
 	}
 	d, oldest := r.desc.Load(), wire.TimeOf(rows[0].Expiry)
 	op := wire.Op{Shard: d.Shard, Version: d.Epoch.Version, Key: d.Start, Value: sweep.Steps(rows)}
-	w.expire(op, w.clock.Boot()+sweep.Timeout, func(a wire.Answer) {
+	w.expire(op, w.clock.Boot()+sweep.Timeout, func(resp wire.Response) {
 		late := w.clock.Wall().Sub(oldest)
-		if a.Code == wire.OK {
+		if resp.Code == wire.OK {
 			w.delay.Observe(late.Seconds())
 		} else {
 			rest = nil
 		}
-		w.log.Debug("swept expired rows", "shard", d.Shard, "rows", len(rows), "late", late, "outcome", a.Code)
+		w.log.Debug("swept expired rows", "shard", d.Shard, "rows", len(rows), "late", late, "outcome", resp.Code)
 		if yields && len(rest) > 0 {
 			time.AfterFunc(w.admissions.pauseAfter(governor.Expiry, w.clock.Boot()-began), func() { done(rest) })
 			return

@@ -23,7 +23,7 @@ func TestRowsThatAreNotDueWakeNoShard(t *testing.T) {
 	now := s.sweeper.now()
 	b := s.engine.NewBatch()
 	defer b.Close()
-	b.Put(base.UserKey([]byte("a1")), engine.ValueHeader{Version: 1, Expiry: now + 3600*wire.StampSecond}, nil)
+	b.Put(base.UserKey([]byte("a1")), engine.ValueHeader{Version: 1, Expiry: now + 3600*wire.TimestampSecond}, nil)
 	b.Put(base.UserKey([]byte("a2")), engine.ValueHeader{Version: 1, Expiry: now - 1}, nil)
 	b.Put(base.UserKey([]byte("a2")), engine.ValueHeader{Version: 2}, nil)
 	if err := s.engine.Commit(b, false); err != nil {
@@ -41,7 +41,7 @@ func TestRowsThatAreNotDueWakeNoShard(t *testing.T) {
 func (c *cluster) putFor(shard base.ShardID, key string, size int, ttl time.Duration) {
 	c.t.Helper()
 	step := wire.Sub{Code: wire.OpPutFor, Arg: uint64(ttl.Milliseconds()), Key: base.UserKey([]byte(key)), Value: make([]byte, size)}
-	a := newAnswers(c.t)
+	a := newResponses(c.t)
 	req := c.write(c.leader(shard), op(wire.OpBatch, shard, key, string(step.Append(nil))), a, 0)
 	c.until("the put is answered", func() bool { return a.missing() == 0 })
 	if got, _ := a.of(req); got.Code != wire.OK {

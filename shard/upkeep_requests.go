@@ -42,7 +42,7 @@ func (w *rotator) poll() {
 		op := wire.Op{Code: wire.OpRotate, Shard: state.Shard, Version: state.Version, Key: r.desc.Load().Start, Arg: uint64(state.Rotations)}
 		w.write([]WriteRequest{{
 			Shard: op.Shard, Version: op.Version, Raw: op.Append(nil), Deadline: now + sweep.RotateInterval/2,
-			Waiter: waiterFunc(func(wire.Answer) {}),
+			Waiter: waiterFunc(func(wire.Response) {}),
 		}})
 	}
 }

@@ -43,8 +43,8 @@ func (s *Store) OnDisk(store base.StoreID, level uint8) {
 	s.peerStores.wakeQuiesced() // quiesced leaders may have to send entries to that store, or may take writes again
 }
 
-// answers reports whether a store is alive, as far as store liveness knows.
-func (s *Store) answers(store base.StoreID) bool {
+// responds reports whether a store is alive, as far as store liveness knows.
+func (s *Store) responds(store base.StoreID) bool {
 	if store == s.cfg.Store || !s.hasLeases() {
 		return true
 	}
@@ -76,9 +76,9 @@ func (r *replica) refuseEntries(m *raftwire.RaftMessage) bool {
 }
 
 // refuseForSpace answers a write for which a leader has no room. ok is true if the write may be proposed.
-func (r *replica) refuseForSpace(op *wire.Op) (a wire.Answer, ok bool) {
+func (r *replica) refuseForSpace(op *wire.Op) (resp wire.Response, ok bool) {
 	if !r.store.space.Tight() || !r.lead.Load().leads {
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	return r.store.space.CheckWrite(r.forSpace(), op)
 }

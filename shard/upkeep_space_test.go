@@ -24,7 +24,7 @@ func TestALeaderShortOfSpaceRefusesWhatAddsBytesAndServesTheRest(t *testing.T) {
 	del := (&wire.Sub{Code: wire.OpDelete, Key: base.UserKey([]byte("a"))}).Append(nil)
 	ask := func(code wire.OpCode, key, value string) wire.Code {
 		t.Helper()
-		a := newAnswers(t)
+		a := newResponses(t)
 		req := c.write(n, op(code, 7, key, value), a, 0)
 		c.until("the answer", func() bool { return a.missing() == 0 })
 		ans, _ := a.of(req)
@@ -187,7 +187,7 @@ func TestAllStoresDrainedStillElect(t *testing.T) {
 	c.each(func(n *testNode) { n.store.PauseLeading(true) })
 	c.stop(c.leader(7))
 	c.until("a leader", func() bool { return c.leader(7) != nil })
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.until("a write", func() bool {
 		n := c.leader(7)
 		if n == nil {
@@ -219,7 +219,7 @@ var fullShards = []base.ShardID{7, 8, 9}
 func keyOf(id base.ShardID, name string) string { return string(rune('a'+id-7)) + name }
 
 // ask sends a write to the leader of a shard until that is one, and returns the answer.
-func (c *cluster) ask(code wire.OpCode, id base.ShardID, key, value string) wire.Answer {
+func (c *cluster) ask(code wire.OpCode, id base.ShardID, key, value string) wire.Response {
 	c.t.Helper()
 	for range 100 {
 		n := c.leader(id)
@@ -227,7 +227,7 @@ func (c *cluster) ask(code wire.OpCode, id base.ShardID, key, value string) wire
 			c.tick()
 			continue
 		}
-		a := newAnswers(c.t)
+		a := newResponses(c.t)
 		o := op(code, id, key, value)
 		o.Version = version(n, id)
 		req := c.write(n, o, a, 0)
@@ -237,7 +237,7 @@ func (c *cluster) ask(code wire.OpCode, id base.ShardID, key, value string) wire
 		}
 	}
 	c.t.Fatalf("%s has no leader", id)
-	return wire.Answer{}
+	return wire.Response{}
 }
 
 // TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop: nothing could be committed if the full stores took
@@ -252,14 +252,14 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 	served := func(when string) {
 		t.Helper()
 		for _, id := range fullShards {
-			a := c.ask(wire.OpPut, id, keyOf(id, "more"), "2")
-			if a.Code != wire.DiskFull || a.Arg != wire.DiskFullForGood ||
-				!strings.Contains(string(a.Payload), "n1 and n2 are full") {
-				t.Errorf("%s, put to %s: %s, %d, %q", when, id, a.Code, a.Arg, a.Payload)
+			resp := c.ask(wire.OpPut, id, keyOf(id, "more"), "2")
+			if resp.Code != wire.DiskFull || resp.Arg != wire.DiskFullForGood ||
+				!strings.Contains(string(resp.Payload), "n1 and n2 are full") {
+				t.Errorf("%s, put to %s: %s, %d, %q", when, id, resp.Code, resp.Arg, resp.Payload)
 			}
 			c.mustGet(id, keyOf(id, "old"), "1")
-			if a := c.ask(wire.OpDelete, id, keyOf(id, "gone"), ""); a.Code != wire.OK {
-				t.Errorf("%s, delete in %s: %s %s", when, id, a.Code, a.Payload)
+			if resp := c.ask(wire.OpDelete, id, keyOf(id, "gone"), ""); resp.Code != wire.OK {
+				t.Errorf("%s, delete in %s: %s %s", when, id, resp.Code, resp.Payload)
 			}
 		}
 	}
@@ -272,8 +272,8 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 		})
 		for _, s := range fullShards {
 			c.mustGet(s, keyOf(s, "old"), "1")
-			if a := c.ask(wire.OpDelete, s, keyOf(s, "gone"), ""); a.Code != wire.OK {
-				t.Errorf("without %s, delete in %s: %s %s", id, s, a.Code, a.Payload)
+			if resp := c.ask(wire.OpDelete, s, keyOf(s, "gone"), ""); resp.Code != wire.OK {
+				t.Errorf("without %s, delete in %s: %s %s", id, s, resp.Code, resp.Payload)
 			}
 		}
 		c.start(n)
@@ -289,8 +289,8 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 	c.tick()
 	c.tick()
 	for _, id := range fullShards {
-		if a := c.ask(wire.OpPut, id, keyOf(id, "more"), "2"); a.Code != wire.OK {
-			t.Errorf("with room again, put to %s: %s %s", id, a.Code, a.Payload)
+		if resp := c.ask(wire.OpPut, id, keyOf(id, "more"), "2"); resp.Code != wire.OK {
+			t.Errorf("with room again, put to %s: %s %s", id, resp.Code, resp.Payload)
 		}
 		c.everywhere(id, keyOf(id, "more"), "2")
 	}
@@ -335,9 +335,9 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	for _, id := range fullShards {
 		c.mustGet(id, keyOf(id, "more"), "2")
 	}
-	a := c.ask(wire.OpPut, 7, "anew", "3")
-	if a.Code != wire.DiskFull || a.Arg != 0 || !strings.Contains(string(a.Payload), "n3 is full") {
-		t.Errorf("a put that only a full disk could take: %s, %d, %q", a.Code, a.Arg, a.Payload)
+	resp := c.ask(wire.OpPut, 7, "anew", "3")
+	if resp.Code != wire.DiskFull || resp.Arg != 0 || !strings.Contains(string(resp.Payload), "n3 is full") {
+		t.Errorf("a put that only a full disk could take: %s, %d, %q", resp.Code, resp.Arg, resp.Payload)
 	}
 	c.start(c.nodes[1])
 	full.store.SetSpace(engine.SpaceOK, 0)
@@ -352,8 +352,8 @@ func TestWritesThatHaveRoomAreCheckedWithoutAllocations(t *testing.T) {
 	n := c.leader(7)
 	n.store.OnDisk(n.id%3+1, uint8(engine.SpaceCritical))
 	r, put := n.store.replicas.lookup(7), op(wire.OpPut, 7, keyOf(7, "new"), "1")
-	if a, ok := r.refuseForSpace(&put); !ok || !n.store.space.Tight() {
-		t.Fatalf("refused: %s", a.Payload)
+	if resp, ok := r.refuseForSpace(&put); !ok || !n.store.space.Tight() {
+		t.Fatalf("refused: %s", resp.Payload)
 	}
 	if allocs := testing.AllocsPerRun(100, func() { r.refuseForSpace(&put) }); allocs > 0 {
 		t.Errorf("%.0f allocations", allocs)
@@ -419,7 +419,7 @@ func TestAFullDiskHelpsWhereAnotherReplicaHasStopped(t *testing.T) {
 	if n := damaged.store.QuarantineRange(base.UserStart(), base.UserEnd(), "a damaged file"); n != len(fullShards) {
 		t.Fatalf("%d replicas have stopped", n)
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	c.write(c.nodes[1], op(wire.OpPut, 7, "anew", "2"), a, 0) // needs the full store, which takes it once that shows
 	c.until("the write is committed", func() bool { return a.missing() == 0 })
 	if got := c.ask(wire.OpPut, 7, "anewer", "3"); got.Code != wire.DiskFull || got.Arg != 0 {

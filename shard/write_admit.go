@@ -39,9 +39,9 @@ const (
 	// maxPrepareWait is when a Prepare goes on although its turn has not come; later writes wait for its bytes instead. The
 	// other parts of its batch hold their locks meanwhile, and have it aborted after a second.
 	maxPrepareWait = 250 * time.Millisecond
-	// limitBeats is after how many missed beats the limit of another store lapses, and limitLife the least time for that.
-	limitBeats = 4
-	limitLife  = 3 * time.Second
+	// limitHeartbeats is after how many missed beats the limit of another store lapses, and limitLifetime the least time for that.
+	limitHeartbeats = 4
+	limitLifetime   = 3 * time.Second
 )
 
 // TargetSublevels is the depth of L0 at which admission control keeps a store under too much load.
@@ -146,28 +146,28 @@ func (g *admissions) init(s *Store) {
 func mustBeAdmitted(op *wire.Op) bool { return op.Code.Throttled() && op.Shard != base.MetaShard }
 
 // receive decides about a valid write. If taken is false it goes on now. Otherwise it waits here if ok, or a refuses it.
-func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
+func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
 	if req.state = (writeState{}); !mustBeAdmitted(op) {
-		return a, true, false
+		return resp, true, false
 	}
 	if req.state = (writeState{class: foreground, sheddable: op.Sheddable()}); req.Low {
 		req.state.class = lowPriority
 	}
 	switch {
 	case g.store.cfg.NoAdmission || !r.lead.Load().leads:
-		return a, true, false
+		return resp, true, false
 	case req.Low:
 		return g.holdLow(r, req, now)
 	}
 	g.noteForeground(now)
 	if !g.limiting.Load() {
-		return a, true, false
+		return resp, true, false
 	}
 	return g.holdBack(r, req, now)
 }
 
 // behind is the answer to a write that would wait too long for the write rate limit of a store.
-func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Duration) wire.Answer {
+func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Duration) wire.Response {
 	ms := uint64(max(wait/4/time.Millisecond, busyStoreMs))
 	if slowest == 0 {
 		return s.overloaded("admission", ms, "too many writes to %s are waiting; write more slowly, or see shardctl why writes", shard)
@@ -177,20 +177,20 @@ func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Durat
 }
 
 // holdBack is receive for a foreground write while there are write rate limits.
-func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
+func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
 	s, d, size := g.store, r.desc.Load(), int64(len(req.Raw))
 	var few [4]base.StoreID
 	spared := g.appendSpared(few[:0], d)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.mu.closed {
-		return a, true, false
+		return resp, true, false
 	}
 	q := &g.mu.queue
 	turn, slowest, wait := q.TurnWithout(d, spared, now)
 	if !wait {
 		q.ChargeWithout(d, spared, size, now)
-		return a, true, false
+		return resp, true, false
 	}
 	ahead := turn - now
 	if !req.state.sheddable { // others wait for its locks, or its claim would lapse
@@ -205,7 +205,7 @@ func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) 
 	q.ChargeWithout(d, spared, size, now)
 	req.state.granted = true
 	q.Add(admission.Waiting[WriteRequest]{Write: *req, Shard: r.shard, Size: size, Since: now, Turn: turn})
-	return a, true, true
+	return resp, true, true
 }
 
 // isWeak reports whether another store is drained, slow or short of space. A rate limit alone does not make a store weak: under
@@ -251,11 +251,11 @@ func (g *admissions) onWriteRate(store base.StoreID, rate uint64) {
 	if s.cfg.NoAdmission {
 		return
 	}
-	life := limitLife
+	lifetime := limitLifetime
 	if s.live != nil {
-		life = max(life, limitBeats*s.live.Interval())
+		lifetime = max(lifetime, limitHeartbeats*s.live.Interval())
 	}
-	until := s.clock.Boot() + life
+	until := s.clock.Boot() + lifetime
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.mu.queue.SetLimit(store, float64(rate), until)
@@ -414,9 +414,9 @@ func (g *admissions) close() {
 	left = append(left, low...)
 	g.mu.Unlock()
 	for i := range left {
-		req, a := &left[i].Write, answerText(wire.Unavailable, "store is stopping")
-		a.Req = req.Req
-		req.Waiter.Complete(req.Req, a)
+		req, resp := &left[i].Write, textResponse(wire.Unavailable, "store is stopping")
+		resp.Req = req.Req
+		req.Waiter.Complete(req.Req, resp)
 	}
 }
 

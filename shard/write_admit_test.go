@@ -37,7 +37,7 @@ func TestWritesWaitInOrderWhileCompactionsAreBehind(t *testing.T) {
 	c := newCluster(t, 1, func(cfg *Config) { cfg.Logger = slog.New(slog.NewTextHandler(&log, nil)) })
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "")
-	n, a := c.nodes[1], newAnswers(t)
+	n, a := c.nodes[1], newResponses(t)
 	backlog := fallBehind(n)
 
 	began := c.clock.Boot()
@@ -101,10 +101,10 @@ func TestWhatOthersWaitForIsNotHeldBack(t *testing.T) {
 		commit.Arg = 1 // of a transaction with a claim
 		claimed := c.send(commit)
 
-		resolve := c.send(resolveTry(1, 0))
+		resolve := c.send(resolveAttempt(1, 0))
 		c.waits(held, prepare, claimed)
-		if a, ok := c.answers.of(resolve); !ok || a.Code != wire.OK {
-			t.Errorf("a Resolve: answered %v, %s", ok, a.Code)
+		if resp, ok := c.responses.of(resolve); !ok || resp.Code != wire.OK {
+			t.Errorf("a Resolve: answered %v, %s", ok, resp.Code)
 		}
 		c.want(prepare, wire.OK)
 		c.want(claimed, wire.OK)
@@ -138,7 +138,7 @@ func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
 		t.Fatalf("limits %v", l)
 	}
 
-	slow, free := newAnswers(t), newAnswers(t)
+	slow, free := newResponses(t), newResponses(t)
 	for range 4 {
 		c.write(leader, op(wire.OpPut, 7, "a", tenth), slow, 0)
 		c.write(leader, op(wire.OpPut, 8, "b", tenth), free, 0)
@@ -153,7 +153,7 @@ func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
 	c.until("the limit lapses", func() bool { return !leader.store.admissions.limiting.Load() })
 }
 
-func TestHeldWritesGetDefiniteAnswers(t *testing.T) {
+func TestHeldWritesGetDefiniteResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for want, upset := range map[wire.Code]func(c lockTest, n *testNode){
 			wire.Unavailable: func(c lockTest, n *testNode) { c.stop(n) },
@@ -216,19 +216,19 @@ func TestARunningStoreLimitsWritesByWhatItsEngineMeasures(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	answers := make(chan wire.Answer, 16)
+	responses := make(chan wire.Response, 16)
 	value := strings.Repeat("v", 4<<10)
 	for i := 0; s.Admission().Wait == 0; i++ {
 		if ctx.Err() != nil {
 			t.Fatalf("no write has waited: %+v", s.Admission())
 		}
-		for k := range cap(answers) {
+		for k := range cap(responses) {
 			o := op(wire.OpPut, 7, fmt.Sprint(k, "/", i), value)
-			s.Write([]WriteRequest{{Shard: 7, Version: 1, Raw: o.Append(nil), Waiter: waiterFunc(func(a wire.Answer) { answers <- a })}})
+			s.Write([]WriteRequest{{Shard: 7, Version: 1, Raw: o.Append(nil), Waiter: waiterFunc(func(resp wire.Response) { responses <- resp })}})
 		}
-		for range cap(answers) {
-			if a := <-answers; a.Code != wire.OK && a.Code != wire.NotLeader {
-				t.Fatalf("%s %q", a.Code, a.Payload)
+		for range cap(responses) {
+			if resp := <-responses; resp.Code != wire.OK && resp.Code != wire.NotLeader {
+				t.Fatalf("%s %q", resp.Code, resp.Payload)
 			}
 		}
 	}

@@ -39,8 +39,8 @@ type applyQueue struct {
 	bytes      atomic.Int64 // in the queue or being applied, with the entry of halt
 }
 
-// atRest reports whether apply does nothing for the replica: it has no entries, or has halted at a boundary entry.
-func (h *applyQueue) atRest() bool { return h.bytes.Load() == 0 || h.halted.Load() }
+// isIdle reports whether apply does nothing for the replica: it has no entries, or has halted at a boundary entry.
+func (h *applyQueue) isIdle() bool { return h.bytes.Load() == 0 || h.halted.Load() }
 
 type applyTask struct {
 	ents  []raftpb.Entry
@@ -153,12 +153,12 @@ func (w *worker) applyNow() {
 func (q *applyQueue) drop(r *replica, t *applyTask, reason string) {
 	q.bytes.Add(-t.bytes)
 	r.store.used.apply.Add(-t.bytes)
-	a := answerText(wire.Ambiguous, reason)
+	resp := textResponse(wire.Ambiguous, reason)
 	if merged := r.merged.Load(); merged != nil {
-		a = *merged
+		resp = *merged
 	}
 	for _, p := range t.waits {
-		r.answerOpen(p, a)
+		r.respondToOpen(p, resp)
 		p.free()
 	}
 }
@@ -194,26 +194,26 @@ func (aw *applyWorker) await() {
 
 // applyRun is the part of a batch that belongs to one group.
 type applyRun struct {
-	r       *replica
-	tasks   []applyTask
-	ents    []raftpb.Entry // normal entries, or one conf change
-	scratch []raftpb.Entry
-	waits   []*proposal
-	next    int // of waits
-	answers []answered
-	events  []feed.Event       // if feeds collects them
-	sink    apply.Sink         // bound once: onAnswer
-	observe func(apply.Change) // bound once: onChange
-	conf    *confResult
-	removed bool // the conf change is the removal of this replica
-	bytes   int64
-	copies  int64 // bytes of stored values that it may write again
+	r         *replica
+	tasks     []applyTask
+	ents      []raftpb.Entry // normal entries, or one conf change
+	scratch   []raftpb.Entry
+	waits     []*proposal
+	next      int // of waits
+	responses []appliedResponse
+	events    []feed.Event       // if feeds collects them
+	sink      apply.Sink         // bound once: onResponse
+	observe   func(apply.Change) // bound once: onChange
+	conf      *confResult
+	removed   bool // the conf change is the removal of this replica
+	bytes     int64
+	copies    int64 // bytes of stored values that it may write again
 }
 
-type answered struct {
-	waiter Waiter
-	req    uint64
-	answer wire.Answer
+type appliedResponse struct {
+	waiter   Waiter
+	req      uint64
+	response wire.Response
 }
 
 func newApplyWorker(s *Store) *applyWorker { return &applyWorker{store: s, busy: ctxutil.NewMutex()} }
@@ -260,7 +260,7 @@ func (aw *applyWorker) newRun(r *replica) *applyRun {
 		run, aw.free = aw.free[n-1], aw.free[:n-1]
 	} else {
 		run = &applyRun{}
-		run.sink, run.observe = run.onAnswer, run.onChange
+		run.sink, run.observe = run.onResponse, run.onChange
 	}
 	run.r = r
 	return run
@@ -390,15 +390,15 @@ func (run *applyRun) reset() {
 	if cap(run.events) > maxKeptEvents {
 		run.events = nil
 	}
-	clear(run.answers)
+	clear(run.responses)
 	*run = applyRun{
-		tasks: run.tasks[:0], scratch: run.scratch[:0], waits: run.waits[:0], answers: run.answers[:0], sink: run.sink,
+		tasks: run.tasks[:0], scratch: run.scratch[:0], waits: run.waits[:0], responses: run.responses[:0], sink: run.sink,
 		events: run.events[:0], observe: run.observe,
 	}
 }
 
-// onAnswer keeps the answer of an operation until the batch is committed, if somebody waits for it.
-func (run *applyRun) onAnswer(ent, op int, _ uint64, a wire.Answer) {
+// onResponse keeps the answer of an operation until the batch is committed, if somebody waits for it.
+func (run *applyRun) onResponse(ent, op int, _ uint64, resp wire.Response) {
 	index := run.ents[ent].Index
 	for run.next < len(run.waits) && run.waits[run.next].index < index {
 		run.next++
@@ -408,8 +408,8 @@ func (run *applyRun) onAnswer(ent, op int, _ uint64, a wire.Answer) {
 	}
 	// The entry's operations are the proposal's requests, in order.
 	if req := &run.waits[run.next].reqs[op]; req.Waiter != nil {
-		a.Req = req.Req
-		run.answers = append(run.answers, answered{req.Waiter, req.Req, a})
+		resp.Req = req.Req
+		run.responses = append(run.responses, appliedResponse{req.Waiter, req.Req, resp})
 	}
 }
 
@@ -468,8 +468,8 @@ func (run *applyRun) rewind() {
 	r := run.r
 	r.machine = r.newMachine(r.desc.Load(), r.appliedState())
 	run.events = nil
-	clear(run.answers)
-	run.answers, run.next, run.conf, run.removed = run.answers[:0], 0, nil, false
+	clear(run.responses)
+	run.responses, run.next, run.conf, run.removed = run.responses[:0], 0, nil, false
 }
 
 // publish makes a committed run visible, in this order: histories, descriptor, locks, applied index, waiters.
@@ -505,9 +505,9 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	if len(run.waits) > 0 {
 		r.measureDelay(run.waits, now)
 	}
-	for i := range run.answers {
-		a := &run.answers[i]
-		a.waiter.Complete(a.req, a.answer)
+	for i := range run.responses {
+		a := &run.responses[i]
+		a.waiter.Complete(a.req, a.response)
 	}
 	for _, p := range run.waits {
 		p.free()
@@ -559,7 +559,7 @@ func (aw *applyWorker) fail(run *applyRun, reason string) {
 	r.applyQueue.bytes.Add(-run.bytes)
 	aw.store.used.apply.Add(-run.bytes)
 	for _, p := range run.waits {
-		r.answerOpen(p, answerText(wire.Ambiguous, reason))
+		r.respondToOpen(p, textResponse(wire.Ambiguous, reason))
 		p.free()
 	}
 	aw.store.pool.Enqueue(uint64(r.shard)) // the worker cleans up what is its own

@@ -22,7 +22,7 @@ func TestLittleThatReadsNothingIsAppliedInThePass(t *testing.T) {
 	c.create(desc(7, "", "m", 1))
 	c.create(desc(8, "m", "", 1))
 	c.settled()
-	n, a := c.nodes[1], newAnswers(t)
+	n, a := c.nodes[1], newResponses(t)
 	c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	c.write(n, op(wire.OpPut, 8, "n", "1"), a, 0)
 	c.write(n, op(wire.OpDelete, 7, "b", ""), a, 0)
@@ -47,7 +47,7 @@ func TestWhatReadsOrIsLargeGoesToTheApplyWorkers(t *testing.T) {
 			c := newCluster(t, 1, nil)
 			c.create(desc(7, "", "", 1))
 			c.settled()
-			n, a := c.nodes[1], newAnswers(t)
+			n, a := c.nodes[1], newResponses(t)
 			applied := n.store.replicas.lookup(7).applied.Load()
 			c.write(n, first, a, 0)
 			n.passes()
@@ -69,7 +69,7 @@ func TestAPassAppliesInTheOrderOfTheLog(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.settled()
-	lead, a := c.leader(7), newAnswers(t)
+	lead, a := c.leader(7), newResponses(t)
 	for i := range 200 {
 		o := op(wire.OpPut, 7, "a", strings.Repeat("v", i*7%900)+"1")
 		if i%5 == 3 {

@@ -62,20 +62,20 @@ func TestABusyFollowerAppliesItsEntriesTogetherWithinTheSettleTime(t *testing.T)
 func TestWhateverWaitsForAFollowerEndsItsDelay(t *testing.T) {
 	for name, wait := range map[string]func(*cluster, *testNode){
 		"a read": func(c *cluster, f *testNode) {
-			a := newAnswers(c.t)
+			a := newResponses(c.t)
 			if got := a.code(c.anyRead(f, 7, 1, 0, a)); got != wire.OK {
 				c.t.Fatalf("the read got %s", got)
 			}
 		},
 		"an index that is asked ahead of need": func(c *cluster, f *testNode) {
 			r := f.store.replicas.lookup(7)
-			f.store.asks.answer(&ask{r: r, at: f.Boot()}, wire.Answer{Code: wire.OK, Arg: r.commit.Load()}, nil)
+			f.store.asks.onResponse(&ask{r: r, at: f.Boot()}, wire.Response{Code: wire.OK, Arg: r.commit.Load()}, nil)
 		},
 		"many bytes": func(c *cluster, _ *testNode) { c.put(7, "large", strings.Repeat("x", deferBytes)) },
 		"an entry that reads": func(c *cluster, _ *testNode) {
 			o := op(wire.OpPut, 7, "absent", "v")
 			o.Flags = wire.FlagIfVersion
-			c.write(c.leader(7), o, newAnswers(c.t), 0)
+			c.write(c.leader(7), o, newResponses(c.t), 0)
 		},
 		"a watch": func(c *cluster, f *testNode) {
 			h := f.store.OpenHistory(wire.SpanOf(base.UserKey([]byte("watched"))))

@@ -17,11 +17,11 @@ import (
 //
 // The owner must call either Commit or Release.
 type Intent struct {
-	lock   *isolation.Intent
-	store  *Store
-	req    WriteRequest
-	pauses uint64 // that had ended when the keys were locked
-	answer chan wire.Answer
+	lock     *isolation.Intent
+	store    *Store
+	req      WriteRequest
+	pauses   uint64 // that had ended when the keys were locked
+	response chan wire.Response
 }
 
 // Intend locks the keys of a valid Batch, which must not change afterwards. The batch will get a version above op.At. Intend returns nil
@@ -32,7 +32,7 @@ func (s *Store) Intend(op *wire.Op) *Intent {
 	if r == nil || !r.serves(op, op.Version) || !s.trusts(op.At) || wire.Placeholders(op.Value) != nil {
 		return nil
 	}
-	in := &Intent{store: s, pauses: s.workerOf(r.shard).holds.ended.Load(), answer: make(chan wire.Answer, 1)}
+	in := &Intent{store: s, pauses: s.workerOf(r.shard).holds.ended.Load(), response: make(chan wire.Response, 1)}
 	in.lock = r.isolation.Intend(op.Footprint(), op.Value, op.At)
 	if in.lock == nil {
 		return nil
@@ -51,20 +51,20 @@ func (in *Intent) Release() { in.lock.Release() }
 
 // Commit proposes the batch within a timeout, and unlocks its keys once it is decided. The batch is refused with Sealed unless its version
 // is above floor. The channel receives one of the answers of Store.Write, which may take longer than the timeout.
-func (in *Intent) Commit(floor uint64, timeout time.Duration) <-chan wire.Answer {
+func (in *Intent) Commit(floor uint64, timeout time.Duration) <-chan wire.Response {
 	if in.Version() <= floor {
-		in.Complete(0, wire.Answer{Code: wire.Sealed})
-		return in.answer
+		in.Complete(0, wire.Response{Code: wire.Sealed})
+		return in.response
 	}
 	in.req.Deadline = in.store.clock.Boot() + timeout
 	in.store.Write([]WriteRequest{in.req})
-	return in.answer
+	return in.response
 }
 
 // Complete implements Waiter.
-func (in *Intent) Complete(_ uint64, a wire.Answer) {
-	in.lock.Decided(a)
-	in.answer <- a
+func (in *Intent) Complete(_ uint64, resp wire.Response) {
+	in.lock.Decided(resp)
+	in.response <- resp
 }
 
 // admitsIntent reports whether a write may follow the operations ops in an entry of a term. It is true for a write without an intent.
@@ -89,9 +89,9 @@ func (r *replica) intentsIndex() uint64 {
 func (r *replica) postponeIndex(req ReadRequest, now time.Duration) {
 	req.Deadline = r.store.deadline(req.Deadline, now)
 	waiting := req.waiting(r.desc.Load().Epoch.Version)
-	waiting.Waiter = waiterFunc(func(a wire.Answer) {
-		if a.Code != wire.OK {
-			req.Waiter.Complete(req.Req, a)
+	waiting.Waiter = waiterFunc(func(resp wire.Response) {
+		if resp.Code != wire.OK {
+			req.Waiter.Complete(req.Req, resp)
 			return
 		}
 		req.Key = nil // so that it does not wait for later ones

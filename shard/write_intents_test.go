@@ -43,15 +43,15 @@ func TestNobodyReadsPastAnIntent(t *testing.T) {
 				t.Errorf("a %s waits: %t, and its recheck is %s", read.Code, waits, code)
 			}
 		}
-		index := make(answerQueue, 1)
+		index := make(responseQueue, 1)
 		store.ReadIndex([]ReadRequest{{Shard: lockedShard, Key: scan.Key, IndexOnly: true, Waiter: index}})
 		c.put(lockedShard, "c", "unrelated")
 		before := store.replicas.serving(lockedShard).applied.Load()
 		if code := c.commit(in, 0); code != wire.OK {
 			t.Fatal(code)
 		}
-		if a := receive(c.until, "a read index", index); a.Code != wire.OK || a.Arg <= before {
-			t.Errorf("a follower got %+v with a batch after index %d", a, before)
+		if resp := receive(c.until, "a read index", index); resp.Code != wire.OK || resp.Arg <= before {
+			t.Errorf("a follower got %+v with a batch after index %d", resp, before)
 		}
 		c.mustGet(lockedShard, "b", "batch")
 	})
@@ -128,7 +128,7 @@ func TestACutIncludesAnIntentInFlightOrFails(t *testing.T) {
 				t.Fatalf("acknowledged %t: the pause returns %v", acknowledged, err)
 			}
 			if acknowledged {
-				if version := receive(c.until, "the result of the intent", result).Arg; len(held) != 1 || held[0].Stamp < version {
+				if version := receive(c.until, "the result of the intent", result).Arg; len(held) != 1 || held[0].Timestamp < version {
 					t.Errorf("paused at %+v, want at least version %d", held, version)
 				}
 			}

@@ -25,10 +25,10 @@ type host replica
 
 func (h *host) Store() *isolation.Store          { return &h.store.locks.shared }
 func (h *host) BelowCeiling(version uint64) bool { return (*replica)(h).belowCeiling(version) }
-func (h *host) NotLeader() wire.Answer           { return (*replica)(h).notLeader() }
+func (h *host) NotLeader() wire.Response         { return (*replica)(h).notLeader() }
 func (h *host) Watched() bool                    { return h.store.feeds.watched((*replica)(h)) }
 func (h *host) Wake()                            { h.store.pool.Enqueue(uint64(h.shard)) }
-func (h *host) LogEntry()                        { (*replica)(h).logEntry(0, func(wire.Answer) {}) }
+func (h *host) LogEntry()                        { (*replica)(h).logEntry(0, func(wire.Response) {}) }
 
 func (h *host) Status() isolation.Status {
 	lead := h.lead.Load()
@@ -43,22 +43,22 @@ func (h *host) Applied() isolation.Applied {
 	h.state.Lock()
 	defer h.state.Unlock()
 	st := &h.state.applied
-	return isolation.Applied{Stamp: st.Stamp, Term: st.Term, OpenIntent: st.Atomic.OpenIntent}
+	return isolation.Applied{Timestamp: st.Timestamp, Term: st.Term, OpenIntent: st.Atomic.OpenIntent}
 }
 
 // queueWrite sends a write on to the inbox once no lock is in its way, or returns the answer that ends it.
-func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
+func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Response, bool) {
 	if least := op.LeastVersion(); least != 0 {
 		r.isolation.RaiseFloor(least) // so that the entry shows every store how high its versions are (T12)
 	}
 	if r.isolation.Passes(op) {
-		return r.isolation.Pass(op, func() (wire.Answer, bool) { return r.enqueue(req, op, now) })
+		return r.isolation.Pass(op, func() (wire.Response, bool) { return r.enqueue(req, op, now) })
 	}
 	if op.Code == wire.OpPrepare && r.lead.Load().leads && r.store.locks.bytes.Load() > r.store.cfg.Limits.StoreQueue {
 		return r.store.busy("store-locks", busyStoreMs), false
 	}
 	own := *req
-	enqueue := func(w isolation.Waiter, now time.Duration) (wire.Answer, bool) {
+	enqueue := func(w isolation.Waiter, now time.Duration) (wire.Response, bool) {
 		req, op := own, wire.Op{}
 		req.Waiter = w
 		_, _, _ = wire.DecodeOp(req.Raw, &op) // admitted
@@ -102,8 +102,8 @@ func (l *locks) init(s *Store) {
 // announce tells readers what the machine of a replica is about to commit. The caller owns the machine.
 func (l *locks) announce(r *replica) {
 	r.removed.Store(r.machine.Removed())
-	l.shared.NoteStamp(r.machine.Stamp())
-	r.isolation.Announce(r.machine.Parts())
+	l.shared.NoteTimestamp(r.machine.Timestamp())
+	r.isolation.Announce(r.machine.Participants())
 	r.announceRestoring()
 	r.setFollowed(r.machine.Closed())
 }
@@ -113,7 +113,7 @@ func (l *locks) publish(r *replica) bool {
 	r.publishRestoring()
 	changed := r.isolation.Publish()
 	if changed {
-		l.countParts(r)
+		l.countParticipants(r)
 	}
 	return changed
 }
@@ -138,11 +138,11 @@ func (l *locks) load(r *replica) error {
 	return nil
 }
 
-// countParts notes how many bytes of part records a replica has now.
-func (l *locks) countParts(r *replica) {
+// countParticipants notes how many bytes of part records a replica has now.
+func (l *locks) countParticipants(r *replica) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	bytes := r.isolation.Parts().Bytes()
+	bytes := r.isolation.Participants().Bytes()
 	if r.isolation.Closed() {
 		bytes = 0
 	}
@@ -159,50 +159,50 @@ func (l *locks) countParts(r *replica) {
 func (l *locks) close(r *replica) {
 	r.isolation.Close()
 	r.setFollowed(engine.ClosedSpan{})
-	l.countParts(r)
+	l.countParticipants(r)
 }
 
-// ShardParts holds a local replica's records of cross-shard batches.
-type ShardParts struct {
-	Shard base.ShardID
-	Leads bool
-	Parts *apply.Parts
+// ShardParticipants holds a local replica's records of cross-shard batches.
+type ShardParticipants struct {
+	Shard        base.ShardID
+	Leads        bool
+	Participants *apply.Participants
 	// Waiters is the queue for the locks, the first one first. Only Contended sets it.
 	Waiters []LockWaiter
 }
 
-// Parts returns the replicas that have part records, by shard. It wakes none.
-func (s *Store) Parts() []ShardParts {
+// Participants returns the replicas that have part records, by shard. It wakes none.
+func (s *Store) Participants() []ShardParticipants {
 	l := &s.locks
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	out := make([]ShardParts, 0, len(l.mu.replicas))
+	out := make([]ShardParticipants, 0, len(l.mu.replicas))
 	for r := range l.mu.replicas {
-		out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: r.isolation.Parts()})
+		out = append(out, ShardParticipants{Shard: r.shard, Leads: r.lead.Load().leads, Participants: r.isolation.Participants()})
 	}
-	slices.SortFunc(out, func(a, b ShardParts) int { return cmp.Compare(a.Shard, b.Shard) })
+	slices.SortFunc(out, func(a, b ShardParticipants) int { return cmp.Compare(a.Shard, b.Shard) })
 	return out
 }
 
 // Contended returns the replicas that have locks or a queue for them, by shard. It looks at all replicas, and wakes none.
-func (s *Store) Contended() (out []ShardParts) {
+func (s *Store) Contended() (out []ShardParticipants) {
 	for _, r := range s.replicas.all() {
-		if parts, waiters := r.isolation.Parts(), r.lockWaiters(); len(parts.Locked()) > 0 || len(waiters) > 0 {
-			out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: parts, Waiters: waiters})
+		if participants, waiters := r.isolation.Participants(), r.lockWaiters(); len(participants.Locked()) > 0 || len(waiters) > 0 {
+			out = append(out, ShardParticipants{Shard: r.shard, Leads: r.lead.Load().leads, Participants: participants, Waiters: waiters})
 		}
 	}
 	return out
 }
 
-// PartsAppeared returns a channel for one receiver. It has a value once Parts may return more than before.
-func (s *Store) PartsAppeared() <-chan struct{} { return s.locks.appeared }
+// ParticipantsAppeared returns a channel for one receiver. It has a value once Parts may return more than before.
+func (s *Store) ParticipantsAppeared() <-chan struct{} { return s.locks.appeared }
 
 // AwaitLocks is for a read that was answered with wire.FlagLocked. It completes the request with OK once the read may run
 // again, or with the answer that ends it. op must not change until then. If the answer also has wire.FlagDue, the read waits
 // for a log entry, such as the removal of expired rows, and op.Began must be a.Arg before it runs again.
-func (s *Store) AwaitLocks(op *wire.Op, a *wire.Answer, req ReadRequest) {
-	if a.Flags&wire.FlagDue != 0 {
-		s.awaitExpiry(op, a, req)
+func (s *Store) AwaitLocks(op *wire.Op, resp *wire.Response, req ReadRequest) {
+	if resp.Flags&wire.FlagDue != 0 {
+		s.awaitExpiry(op, resp, req)
 		return
 	}
 	r := s.replicas.serving(op.Shard)
@@ -220,7 +220,7 @@ func (req *ReadRequest) waiting(epoch uint64) isolation.Request {
 
 // Coordinates reports whether this store is the one to coordinate a Transact: it leads the shard of its key. If not, it
 // returns the answer that sends the client on.
-func (s *Store) Coordinates(op *wire.Op) (wire.Answer, bool) {
+func (s *Store) Coordinates(op *wire.Op) (wire.Response, bool) {
 	r := s.replicas.serving(op.Shard)
 	switch {
 	case r == nil:
@@ -230,7 +230,7 @@ func (s *Store) Coordinates(op *wire.Op) (wire.Answer, bool) {
 	case !r.lead.Load().leads:
 		return r.notLeader(), false
 	}
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }
 
 // LockWaiter is a request in the queue for the locks of a shard.

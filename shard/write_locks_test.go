@@ -15,41 +15,41 @@ const lockedShard = 7
 // isolation cannot fire beside the test.
 type lockTest struct {
 	*cluster
-	answers *answers
+	responses *responses
 }
 
 func newLockTest(t *testing.T, tune func(*Config)) lockTest {
 	c := newCluster(t, 3, tune)
 	c.create(desc(lockedShard, "a", "z", c.ids()...))
 	c.until("a leader", func() bool { return c.leader(lockedShard) != nil })
-	return lockTest{c, newAnswers(t)}
+	return lockTest{c, newResponses(t)}
 }
 
 func (c lockTest) send(o wire.Op) uint64 {
-	return c.write(c.leader(lockedShard), o, c.answers, time.Hour)
+	return c.write(c.leader(lockedShard), o, c.responses, time.Hour)
 }
 
-func (c lockTest) want(req uint64, code wire.Code) (a wire.Answer) {
+func (c lockTest) want(req uint64, code wire.Code) (resp wire.Response) {
 	c.t.Helper()
 	c.until("an answer", func() (ok bool) {
-		if a, ok = c.answers.of(req); !ok {
+		if resp, ok = c.responses.of(req); !ok {
 			time.Sleep(100 * time.Millisecond) // as long as the tick that follows; a timer may have the request
 			synctest.Wait()
 		}
 		return ok
 	})
-	if a.Code != code {
-		c.t.Fatalf("%s %q, want %s", a.Code, a.Payload, code)
+	if resp.Code != code {
+		c.t.Fatalf("%s %q, want %s", resp.Code, resp.Payload, code)
 	}
-	return a
+	return resp
 }
 
 func (c lockTest) waits(reqs ...uint64) {
 	c.t.Helper()
 	c.settle()
 	for _, req := range reqs {
-		if a, ok := c.answers.of(req); ok {
-			c.t.Fatalf("request %d has not waited: %s", req, a.Code)
+		if resp, ok := c.responses.of(req); ok {
+			c.t.Fatalf("request %d has not waited: %s", req, resp.Code)
 		}
 	}
 }
@@ -61,15 +61,15 @@ func putSteps(keys ...string) (steps []byte) {
 	return steps
 }
 
-func preparePuts(try byte, number uint16, keys ...string) wire.Op {
+func preparePuts(attempt byte, number uint16, keys ...string) wire.Op {
 	o := op(wire.OpPrepare, lockedShard, keys[0], "")
 	span := wire.Span{Start: o.Key, End: base.UserKey([]byte("z"))}
-	o.Value = (&wire.Part{ID: wire.TxnID{7: try}, Number: number, Spans: []wire.Span{span, span}, Steps: putSteps(keys...)}).Encode()
+	o.Value = (&wire.Participant{ID: wire.TxnID{7: attempt}, Number: number, Spans: []wire.Span{span, span}, Steps: putSteps(keys...)}).Encode()
 	return o
 }
 
-func resolveTry(try byte, version uint64) wire.Op {
-	id := wire.TxnID{7: try}
+func resolveAttempt(attempt byte, version uint64) wire.Op {
+	id := wire.TxnID{7: attempt}
 	o := op(wire.OpResolve, lockedShard, "a", string(id[:]))
 	o.Arg = version
 	return o
@@ -87,10 +87,10 @@ func TestRequestsWaitForLocksInTheirOrder(t *testing.T) {
 		c.put(lockedShard, "d", "free")
 		first := c.want(c.send(preparePuts(1, 1, "e")), wire.OK) // behind the second it would wait for itself
 		c.waits(second, behind)
-		c.send(resolveTry(1, first.Arg))
+		c.send(resolveAttempt(1, first.Arg))
 		version := c.want(second, wire.OK).Arg
 		c.waits(behind)
-		c.send(resolveTry(2, version))
+		c.send(resolveAttempt(2, version))
 		c.want(behind, wire.OK)
 		c.mustGet(lockedShard, "c", "last")
 
@@ -109,14 +109,14 @@ func TestRequestsWaitForLocksInTheirOrder(t *testing.T) {
 }
 
 // getNow reads a key at the leader without waiting.
-func (c lockTest) getNow(key string, flags uint8) (a wire.Answer) {
+func (c lockTest) getNow(key string, flags uint8) (resp wire.Response) {
 	c.t.Helper()
 	o := op(wire.OpGet, lockedShard, key, "")
 	o.Flags = flags
-	if _, err := wire.DecodeAnswer(c.leader(lockedShard).store.Read(&o, nil), &a); err != nil {
+	if _, err := wire.DecodeResponse(c.leader(lockedShard).store.Read(&o, nil), &resp); err != nil {
 		c.t.Fatal(err)
 	}
-	return a
+	return resp
 }
 
 func withoutWaiting(o wire.Op) wire.Op {
@@ -130,21 +130,21 @@ func TestNobodyWaitsForAResolveThatHasArrived(t *testing.T) {
 		c := newLockTest(t, nil)
 		c.put(lockedShard, "b", "old")
 		version := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg + 5
-		if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
-			t.Fatalf("a read has passed the lock of an undecided batch: %+v", a)
+		if resp := c.getNow("b", 0); resp.Flags&wire.FlagLocked == 0 {
+			t.Fatalf("a read has passed the lock of an undecided batch: %+v", resp)
 		}
-		resolve := c.send(resolveTry(1, version))
-		if a := c.getNow("b", 0); a.Code != wire.OK || a.Arg != version || string(a.Payload) != "batch" {
-			t.Errorf("a read of the committed batch with version %d returns %+v", version, a)
+		resolve := c.send(resolveAttempt(1, version))
+		if resp := c.getNow("b", 0); resp.Code != wire.OK || resp.Arg != version || string(resp.Payload) != "batch" {
+			t.Errorf("a read of the committed batch with version %d returns %+v", version, resp)
 		}
 		if next := c.want(c.send(withoutWaiting(preparePuts(2, 0, "b"))), wire.OK).Arg; next <= version {
 			t.Errorf("the next batch is prepared at %d, after %d", next, version)
 		}
 		c.want(resolve, wire.OK)
 
-		c.send(resolveTry(2, 0))
-		if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
-			t.Errorf("a read has relied on an abort: %+v", a)
+		c.send(resolveAttempt(2, 0))
+		if resp := c.getNow("b", 0); resp.Flags&wire.FlagLocked == 0 {
+			t.Errorf("a read has relied on an abort: %+v", resp)
 		}
 		version = c.want(c.send(withoutWaiting(preparePuts(3, 0, "b"))), wire.OK).Arg
 
@@ -152,9 +152,9 @@ func TestNobodyWaitsForAResolveThatHasArrived(t *testing.T) {
 		scan := op(wire.OpScan, lockedShard, "a", "\x02z")
 		c.next++
 		read := c.next
-		c.answers.expect(read)
-		c.leader(lockedShard).store.AwaitLocks(&scan, &wire.Answer{Flags: wire.FlagLocked}, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.answers})
-		c.send(resolveTry(3, version))
+		c.responses.expect(read)
+		c.leader(lockedShard).store.AwaitLocks(&scan, &wire.Response{Flags: wire.FlagLocked}, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.responses})
+		c.send(resolveAttempt(3, version))
 		c.want(c.send(withoutWaiting(preparePuts(4, 0, "b"))), wire.Busy)
 		c.want(read, wire.OK)
 	})
@@ -168,7 +168,7 @@ func TestAWaitingPrepareCanBeWithdrawn(t *testing.T) {
 		prepare.Arg, giveUp.Arg = 9, 9
 		waiting := c.send(prepare)
 		c.waits(waiting)
-		if c.getNow("c", wire.FlagStamps).Flags != wire.FlagContended || c.getNow("d", wire.FlagStamps).Flags != 0 {
+		if c.getNow("c", wire.FlagTimestamps).Flags != wire.FlagContended || c.getNow("d", wire.FlagTimestamps).Flags != 0 {
 			t.Error("a tracked read must report a waiting writer of its key, and of no other key")
 		}
 		c.want(c.send(giveUp), wire.OK)
@@ -183,13 +183,13 @@ func TestAClaimGoesThroughTheLogOnlyBehindPlainWrites(t *testing.T) {
 		claim := op(wire.OpClaim, lockedShard, "c", string(wire.ClaimValue(wire.MaxClaim, putSteps("c"))))
 		claim.Arg = 9
 		c.want(c.send(claim), wire.OK)
-		if a, ok := c.answers.of(c.send(claim)); !ok || a.Code != wire.OK {
-			t.Errorf("a claim in a shard without writes was not granted at once: %+v", a)
+		if resp, ok := c.responses.of(c.send(claim)); !ok || resp.Code != wire.OK {
+			t.Errorf("a claim in a shard without writes was not granted at once: %+v", resp)
 		}
 		c.send(op(wire.OpPut, lockedShard, "d", "in flight"))
 		claim.Value = wire.ClaimValue(wire.MaxClaim, putSteps("d"))
 		behind := c.send(claim)
-		if _, ok := c.answers.of(behind); ok {
+		if _, ok := c.responses.of(behind); ok {
 			t.Error("a claim has overtaken a write of its key")
 		}
 		c.want(behind, wire.OK)
@@ -227,7 +227,7 @@ func TestAResolvePassesAFullQueue(t *testing.T) {
 		c := newLockTest(t, func(cfg *Config) { cfg.Limits.GroupQueue = 1 })
 		c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
 		c.send(op(wire.OpPut, lockedShard, "c", ""))
-		full, resolve := c.send(op(wire.OpPut, lockedShard, "d", "")), c.send(resolveTry(1, 0))
+		full, resolve := c.send(op(wire.OpPut, lockedShard, "d", "")), c.send(resolveAttempt(1, 0))
 		c.want(full, wire.Busy)
 		c.want(resolve, wire.OK)
 	})

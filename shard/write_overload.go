@@ -49,17 +49,17 @@ type leaderDelay struct {
 }
 
 // overloaded returns a Busy answer that asks the client to keep fewer writes in flight to the shard.
-func (s *Store) overloaded(limit string, ms uint64, format string, args ...any) wire.Answer {
-	a := s.busy(limit, ms)
-	a.Flags, a.Payload = wire.FlagOverloaded, fmt.Appendf(append(a.Payload, ": "...), format, args...)
-	return a
+func (s *Store) overloaded(limit string, ms uint64, format string, args ...any) wire.Response {
+	resp := s.busy(limit, ms)
+	resp.Flags, resp.Payload = wire.FlagOverloaded, fmt.Appendf(append(resp.Payload, ": "...), format, args...)
+	return resp
 }
 
 // refuseForDelayLocked rejects a write that would wait too long behind the shard's backlog. ok is true if it may be queued.
-func (r *replica) refuseForDelayLocked(req *WriteRequest, now time.Duration) (a wire.Answer, ok bool) {
+func (r *replica) refuseForDelayLocked(req *WriteRequest, now time.Duration) (resp wire.Response, ok bool) {
 	s, in := r.store, &r.in
 	if s.cfg.NoAdmission || r.shard == base.MetaShard {
-		return a, true
+		return resp, true
 	}
 	if term := r.lead.Load().term; in.delay == nil || in.delay.term != term {
 		in.delay = &leaderDelay{term: term}
@@ -72,11 +72,11 @@ func (r *replica) refuseForDelayLocked(req *WriteRequest, now time.Duration) (a 
 	st.enqueued = now
 	st.unqueued = backlog == 0 || s.used.queue.Load()+s.used.uncommitted.Load()+s.used.apply.Load() <= freeBacklog
 	if st.unqueued || st.granted || !st.sheddable {
-		return a, true
+		return resp, true
 	}
 	expected, over := in.delay.Overloaded(backlog, req.Deadline-now, now)
 	if !over {
-		return a, true
+		return resp, true
 	}
 	s.admissions.shed.note(now)
 	return s.overloaded("overload", overloadPauseMs, "%s gets more writes than it can commit, and this one would wait for %s; "+
@@ -94,11 +94,11 @@ func (r *replica) fastestCommit(now time.Duration) time.Duration {
 }
 
 // tooLate is the answer to a write that has less time left than a commit takes.
-func (r *replica) tooLate(left, fastest time.Duration) wire.Answer {
-	a := r.store.busy("deadline", uint64(left.Milliseconds()))
-	a.Payload = fmt.Appendf(a.Payload, ": the write has %s left, but commits of %s take at least %s; allow more time, or see "+
+func (r *replica) tooLate(left, fastest time.Duration) wire.Response {
+	resp := r.store.busy("deadline", uint64(left.Milliseconds()))
+	resp.Payload = fmt.Appendf(resp.Payload, ": the write has %s left, but commits of %s take at least %s; allow more time, or see "+
 		"shardctl why writes", left.Round(time.Microsecond), r.shard, fastest.Round(time.Microsecond))
-	return a
+	return resp
 }
 
 // measureDelay updates the estimates with proposals that were applied together.

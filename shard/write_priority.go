@@ -76,10 +76,10 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 }
 
 // holdLow is holdBack for a low-priority write.
-func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
+func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
 	yield := g.foreground.at(now) || g.governor.Share(governor.LowWrite) < 1
 	if !yield && !g.limiting.Load() {
-		return a, true, false
+		return resp, true, false
 	}
 	d, size := r.desc.Load(), int64(len(req.Raw))
 	if req.state.sheddable {
@@ -93,17 +93,17 @@ func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (
 		return g.store.behind(slowest, r.shard, turn-now), false, true
 	}
 	g.mu.queue.ChargeLow(d, size, now)
-	return a, true, false
+	return resp, true, false
 }
 
 // queueLow lets a low-priority write pass, wait or fail. Its results are those of holdBack.
-func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteRequest], now time.Duration) (a wire.Answer, ok, taken bool) {
+func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteRequest], now time.Duration) (resp wire.Response, ok, taken bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q, b := &g.mu.queue, &g.mu.background
 	yield := g.paceLowLocked(now)
 	if g.mu.closed || b.Pass(q, d, &w, yield, now) {
-		return a, true, false
+		return resp, true, false
 	}
 	w.Shard, w.Since, w.Turn = d.Shard, now, now+(w.Write.Deadline-now)*2/3 // the rest of its time is for the commit
 	if turn, slowest := q.LowTurn(d); turn > w.Turn {
@@ -116,7 +116,7 @@ func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteReque
 	g.limiting.Store(true)
 	g.yielding.note(now)
 	ctxutil.Poke(g.wake)
-	return a, true, true
+	return resp, true, true
 }
 
 // paceLowLocked brings the pace of low-priority writes up to date, and reports whether it applies.
@@ -139,7 +139,7 @@ func (g *admissions) finishLow(queued time.Duration, size int64) {
 }
 
 // yielded is the answer to a low-priority write that gets no turn in time.
-func (s *Store) yielded(shard base.ShardID) wire.Answer {
+func (s *Store) yielded(shard base.ShardID) wire.Response {
 	return s.overloaded("low-priority", overloadPauseMs, "low-priority writes to %s are waiting for other writes, and this one would "+
 		"miss its deadline; retry it, allow more time, or use normal priority", shard)
 }
@@ -157,7 +157,7 @@ func (g *admissions) releaseLow(now time.Duration) (worked bool) {
 	for i := range due {
 		g.lowWaitSeconds.Observe((now - due[i].Since).Seconds())
 		if req := &due[i].Write; due[i].ChargedLater {
-			req.Waiter.Complete(req.Req, wire.Answer{Code: wire.OK})
+			req.Waiter.Complete(req.Req, wire.Response{Code: wire.OK})
 		} else {
 			req.state.granted = yield
 			reqs = append(reqs, *req)
@@ -165,9 +165,9 @@ func (g *admissions) releaseLow(now time.Duration) (worked bool) {
 	}
 	g.store.write(reqs, true)
 	for i := range late {
-		req, a := &late[i].Write, g.store.yielded(late[i].Shard)
-		a.Req = req.Req
-		req.Waiter.Complete(req.Req, a)
+		req, resp := &late[i].Write, g.store.yielded(late[i].Shard)
+		resp.Req = req.Req
+		req.Waiter.Complete(req.Req, resp)
 	}
 	g.yielding.note(now)
 	g.mu.Lock()
@@ -179,19 +179,19 @@ func (g *admissions) releaseLow(now time.Duration) (worked bool) {
 
 // AwaitLowTurn makes a low-priority batch over several shards wait for its turn before it takes any lock. It calls done once,
 // with OK if the batch may begin, or with a definite rejection. done must not block. The deadline is on Clock.Boot.
-func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire.Answer)) {
+func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire.Response)) {
 	if r := s.replicas.serving(op.Shard); r != nil && r.lead.Load().leads && !s.cfg.NoAdmission {
 		w := admission.Waiting[WriteRequest]{
 			Write: WriteRequest{Deadline: deadline, Waiter: waiterFunc(done)}, Size: int64(op.Size()), ChargedLater: true,
 		}
-		if a, ok, taken := s.admissions.queueLow(r.desc.Load(), w, s.clock.Boot()); taken {
+		if resp, ok, taken := s.admissions.queueLow(r.desc.Load(), w, s.clock.Boot()); taken {
 			if !ok {
-				done(a)
+				done(resp)
 			}
 			return
 		}
 	}
-	done(wire.Answer{Code: wire.OK})
+	done(wire.Response{Code: wire.OK})
 }
 
 // pauseAfter returns how long background work should pause after it has worked for some time, and counts that pause.

@@ -15,7 +15,7 @@ import (
 )
 
 // writeLow is cluster.write with low priority.
-func (c *cluster) writeLow(n *testNode, o wire.Op, a *answers, deadline time.Duration) uint64 {
+func (c *cluster) writeLow(n *testNode, o wire.Op, a *responses, deadline time.Duration) uint64 {
 	c.next++
 	a.expect(c.next)
 	n.store.Write([]WriteRequest{{
@@ -61,16 +61,16 @@ func TestLowPriorityWritesYieldOnlyWhileTheForegroundWritesOfAReplicaAreDelayed(
 		"puts at the same leader": {beside: slow(8, "b"), yields: true},
 		"puts at another leader":  {beside: slow(7, "a"), yields: true},
 		"low-priority puts at another leader": {beside: func(c *cluster, of7 *testNode) {
-			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), time.Second)
+			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newResponses(c.t), time.Second)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, of7, of8 := twoLeaders(t, func(cfg *Config) { cfg.CommitNotice = -1 })
-			c.slowCommit(of8, 50*time.Millisecond, func() { c.writeLow(of8, op(wire.OpPut, 8, "b", tenth), newAnswers(t), time.Second) })
-			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(t), time.Second)
+			c.slowCommit(of8, 50*time.Millisecond, func() { c.writeLow(of8, op(wire.OpPut, 8, "b", tenth), newResponses(t), time.Second) })
+			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newResponses(t), time.Second)
 			tc.beside(c, of7)
 			c.settle()
-			low := newAnswers(t)
+			low := newResponses(t)
 			var last uint64
 			for i := range 5 {
 				last = c.writeLow(of8, op(wire.OpPut, 8, "b1", fmt.Sprint(tenth, i)), low, time.Minute)
@@ -83,8 +83,8 @@ func TestLowPriorityWritesYieldOnlyWhileTheForegroundWritesOfAReplicaAreDelayed(
 				c.put(8, "b", "")
 				return low.missing() == 0
 			})
-			if a, _ := low.of(last); a.Code != wire.OK {
-				t.Fatalf("%s %q", a.Code, a.Payload)
+			if resp, _ := low.of(last); resp.Code != wire.OK {
+				t.Fatalf("%s %q", resp.Code, resp.Payload)
 			}
 			c.mustGet(8, "b1", fmt.Sprint(tenth, 4))
 			c.tick()
@@ -97,7 +97,7 @@ func TestLowPriorityWritesYieldOnlyWhileTheForegroundWritesOfAReplicaAreDelayed(
 
 func TestBesideALightLoadEachCommitReleasesMoreLowPriorityWrites(t *testing.T) {
 	c, n, _ := twoLeaders(t, nil)
-	g, low := &n.store.admissions, newAnswers(t)
+	g, low := &n.store.admissions, newResponses(t)
 	c.slowCommit(n, 50*time.Millisecond, func() { c.writeLow(n, op(wire.OpPut, 7, "a", tenth), low, time.Minute) })
 	c.put(7, "a", "")
 	release := c.holdSyncs(n)
@@ -125,33 +125,33 @@ func TestASmallPutNeitherWaitsBehindLowPriorityWritesNorPaysTheirDebt(t *testing
 		n := c.leader(lockedShard)
 		fallBehind(n)
 		low := func(key string, deadline time.Duration) uint64 {
-			return c.writeLow(n, op(wire.OpPut, lockedShard, key, strings.Repeat("x", admission.MinRate)), c.answers, deadline)
+			return c.writeLow(n, op(wire.OpPut, lockedShard, key, strings.Repeat("x", admission.MinRate)), c.responses, deadline)
 		}
 		first, hasty, overtaken, patient := low("b", time.Hour), low("c", time.Second), low("d", time.Hour), low("e", 6*time.Second)
 		small := c.send(op(wire.OpPut, lockedShard, "f", ""))
 		c.waits(overtaken, patient)
-		if a, ok := c.answers.of(small); !ok || a.Code != wire.OK {
-			t.Fatalf("the small put: answered %v, %s", ok, a.Code)
+		if resp, ok := c.responses.of(small); !ok || resp.Code != wire.OK {
+			t.Fatalf("the small put: answered %v, %s", ok, resp.Code)
 		}
 		c.want(first, wire.OK)
 		c.want(overtaken, wire.OK)
 		for key, req := range map[string]uint64{"c": hasty, "e": patient} {
-			if a := c.want(req, wire.Busy); a.Flags&wire.FlagOverloaded == 0 {
-				t.Errorf("the rejection of %s has the flags %#x", key, a.Flags)
+			if resp := c.want(req, wire.Busy); resp.Flags&wire.FlagOverloaded == 0 {
+				t.Errorf("the rejection of %s has the flags %#x", key, resp.Flags)
 			}
 			if _, found := c.get(lockedShard, key); found {
 				t.Errorf("%s was rejected, and yet written", key)
 			}
 		}
 
-		left, turn := low("g", time.Hour), make(chan wire.Answer, 1)
+		left, turn := low("g", time.Hour), make(chan wire.Response, 1)
 		batch := op(wire.OpTransact, lockedShard, "h", "")
-		n.store.AwaitLowTurn(&batch, c.clock.Boot()+time.Hour, func(a wire.Answer) { turn <- a })
+		n.store.AwaitLowTurn(&batch, c.clock.Boot()+time.Hour, func(resp wire.Response) { turn <- resp })
 		c.waits(left)
 		c.stop(n)
 		c.want(left, wire.Unavailable)
-		if a := <-turn; a.Code != wire.Unavailable {
-			t.Errorf("a batch over shards that waited when the store stopped: %s", a.Code)
+		if resp := <-turn; resp.Code != wire.Unavailable {
+			t.Errorf("a batch over shards that waited when the store stopped: %s", resp.Code)
 		}
 	})
 }
@@ -178,7 +178,7 @@ func TestBackgroundWorkPausesOnAllReplicasWhileForegroundWritesAreSlow(t *testin
 func (c *cluster) delayWrites(shard base.ShardID, key string) {
 	n := c.leader(shard)
 	for range 10 {
-		c.slowCommit(n, 40*time.Millisecond, func() { c.write(n, op(wire.OpPut, shard, key, ""), newAnswers(c.t), 0) })
+		c.slowCommit(n, 40*time.Millisecond, func() { c.write(n, op(wire.OpPut, shard, key, ""), newResponses(c.t), 0) })
 		c.put(shard, key, "")
 	}
 }
@@ -218,10 +218,10 @@ func TestWritesThatWouldWaitTooLongAreRejectedBeforeTheLog(t *testing.T) {
 		c.drain()
 		c.clock.now.Add(int64(admission.TargetDelay))
 		excess := c.send(op(wire.OpPut, lockedShard, "c", ""))
-		spared := append(burst, c.send(preparePuts(1, 0, "d")), c.write(n, op(wire.OpPut, lockedShard+1, "z", ""), c.answers, 0))
-		a, _ := c.answers.of(excess)
-		if a.Code != wire.Busy || a.Flags&wire.FlagOverloaded == 0 || !n.store.Admission().Shedding {
-			t.Errorf("a write behind a long backlog: %s %q", a.Code, a.Payload)
+		spared := append(burst, c.send(preparePuts(1, 0, "d")), c.write(n, op(wire.OpPut, lockedShard+1, "z", ""), c.responses, 0))
+		resp, _ := c.responses.of(excess)
+		if resp.Code != wire.Busy || resp.Flags&wire.FlagOverloaded == 0 || !n.store.Admission().Shedding {
+			t.Errorf("a write behind a long backlog: %s %q", resp.Code, resp.Payload)
 		}
 		release()
 		for _, req := range spared {
@@ -242,10 +242,10 @@ func TestAWriteWithLessTimeThanACommitTakesIsNotProposed(t *testing.T) {
 			c.slowCommit(n, 50*time.Millisecond, func() { c.send(op(wire.OpPut, lockedShard, "b", "")) })
 		}
 		put := func(key string, deadline time.Duration) uint64 {
-			return c.write(n, op(wire.OpPut, lockedShard, key, ""), c.answers, deadline)
+			return c.write(n, op(wire.OpPut, lockedShard, key, ""), c.responses, deadline)
 		}
-		if a := c.want(put("c", 40*time.Millisecond), wire.Busy); !strings.Contains(string(a.Payload), "take at least 50ms") {
-			t.Errorf("%q", a.Payload)
+		if resp := c.want(put("c", 40*time.Millisecond), wire.Busy); !strings.Contains(string(resp.Payload), "take at least 50ms") {
+			t.Errorf("%q", resp.Payload)
 		}
 		c.want(put("d", 60*time.Millisecond), wire.OK)
 		if _, found := c.get(lockedShard, "c"); found {

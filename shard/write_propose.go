@@ -82,16 +82,16 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 		if r == nil || r.uninitialised() {
 			var op wire.Op
 			_, _, _ = wire.DecodeOp(req.Raw, &op) // if it does not decode it has no key
-			a := s.absentFor(&op)
-			a.Req = req.Req
-			req.Waiter.Complete(req.Req, a)
+			resp := s.absentFor(&op)
+			resp.Req = req.Req
+			req.Waiter.Complete(req.Req, resp)
 			continue
 		}
-		if a, ok := r.admit(req, now, admitted); !ok {
-			if a.Code != wire.OK { // a claim that is given up
-				s.metrics.refused(a.Code)
+		if resp, ok := r.admit(req, now, admitted); !ok {
+			if resp.Code != wire.OK { // a claim that is given up
+				s.metrics.refused(resp.Code)
 			}
-			r.complete(req.Waiter, req.Req, a)
+			r.complete(req.Waiter, req.Req, resp)
 			continue
 		}
 		if r.in.writeBytes.Load() == 0 {
@@ -107,59 +107,59 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 }
 
 // admit queues a write, or returns the answer that refuses it.
-func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wire.Answer, bool) {
+func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wire.Response, bool) {
 	s := r.store
 	var op wire.Op
 	_, rest, err := wire.DecodeOp(req.Raw, &op)
 	switch {
 	case err != nil:
-		return answerText(wire.Invalid, err.Error()), false
+		return textResponse(wire.Invalid, err.Error()), false
 	case len(rest) > 0 || !op.Code.IsWrite() || op.Code == wire.OpTransact || op.Shard != r.shard:
-		return answerText(wire.Invalid, fmt.Sprintf("%s: the request is not a single write for %s", op.Code, r.shard)), false
+		return textResponse(wire.Invalid, fmt.Sprintf("%s: the request is not a single write for %s", op.Code, r.shard)), false
 	}
 	// An operation that apply does not know would fault all replicas.
 	if err := op.Validate(); err != nil {
-		return answerText(wire.Invalid, err.Error()), false
+		return textResponse(wire.Invalid, err.Error()), false
 	}
 	if _, intent := req.Waiter.(*Intent); !intent && (op.HasFixedVersion() || op.Code == wire.OpRaise) {
-		return answerText(wire.Invalid, fmt.Sprintf("%s: only the shard's leader may choose a version", op.Code)), false
+		return textResponse(wire.Invalid, fmt.Sprintf("%s: only the shard's leader may choose a version", op.Code)), false
 	}
 	if !r.serves(&op, req.Version) {
 		return r.mismatchOf(&op), false
 	}
-	if a, ok := r.refuseForSpace(&op); !ok {
-		return a, false
+	if resp, ok := r.refuseForSpace(&op); !ok {
+		return resp, false
 	}
-	if a, ok := r.refuseForSize(&op, now); !ok {
-		return a, false
+	if resp, ok := r.refuseForSize(&op, now); !ok {
+		return resp, false
 	}
 	req.Deadline = s.deadline(req.Deadline, now)
 	if !admitted {
-		if a, ok, taken := s.admissions.receive(r, &op, req, now); taken {
-			return a, ok
+		if resp, ok, taken := s.admissions.receive(r, &op, req, now); taken {
+			return resp, ok
 		}
 	}
 	return r.queueWrite(&op, req, now)
 }
 
 // enqueue puts a write that was checked into the inbox, or returns the answer that refuses it.
-func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wire.Answer, bool) {
+func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wire.Response, bool) {
 	s, size := r.store, int64(len(req.Raw))
 	in, lim := &r.in, &s.cfg.Limits
 	in.Lock()
 	defer in.Unlock()
 	if in.closed != wire.OK {
-		return answerText(in.closed, in.reason), false
+		return textResponse(in.closed, in.reason), false
 	}
 	if !r.lead.Load().leads {
 		return r.notLeader(), false
 	}
 	if r.frozen.Load() != nil {
-		return s.merges.frozenAnswer(), false
+		return s.merges.frozenResponse(), false
 	}
 	if s.stalled.Load() {
 		// The write would wait here for its deadline, while another replica leads already or soon will (L2).
-		return answerText(wire.Unavailable, "syncs to the store's disk have stalled"), false
+		return textResponse(wire.Unavailable, "syncs to the store's disk have stalled"), false
 	}
 	if held := in.writeBytes.Load(); held > 0 && !op.Code.EndsLocks() {
 		if held+size > lim.GroupQueue {
@@ -169,8 +169,8 @@ func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wi
 			return s.busy("store-queue", busyStoreMs), false
 		}
 	}
-	if a, ok := r.refuseForDelayLocked(req, now); !ok {
-		return a, false
+	if resp, ok := r.refuseForDelayLocked(req, now); !ok {
+		return resp, false
 	}
 	in.writeBytes.Add(size)
 	s.used.queue.Add(size)
@@ -178,7 +178,7 @@ func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wi
 	if sm := r.load.Sampler(); sm != nil {
 		sm.Write(op, len(req.Raw), now)
 	}
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }
 
 // serves reports whether the published descriptor has the epoch and the keys that an operation was made for. Apply
@@ -191,40 +191,40 @@ func (r *replica) serves(op *wire.Op, version uint64) bool {
 	return !op.Code.OnRange() || string(op.Value) <= string(d.End)
 }
 
-func (s *Store) busy(limit string, ms uint64) wire.Answer {
+func (s *Store) busy(limit string, ms uint64) wire.Response {
 	s.metrics.busy.WithLabelValues(limit).Inc()
-	return wire.Answer{Code: wire.Busy, Arg: ms, Payload: []byte(limit)}
+	return wire.Response{Code: wire.Busy, Arg: ms, Payload: []byte(limit)}
 }
 
 // refuseForSize answers a write that adds bytes to a shard that is far too large. ok is true if the write may be
 // proposed. The meta shard always takes writes: it cannot be split, and without it no other shard could be.
-func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (a wire.Answer, ok bool) {
+func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (resp wire.Response, ok bool) {
 	s := r.store
 	limit := s.sizeLimit().Full()
 	if r.size.Bytes() < limit || limit == 0 || r.shard == base.MetaShard || r.sizeAgainst(op) < limit || !r.lead.Load().leads {
-		return a, true
+		return resp, true
 	}
 	if _, ok := s.space.UpkeepOf(op); ok { // it counts as a delete
-		return a, true
+		return resp, true
 	}
 	if r.size.DueBeforeRefusal(r.desc.Load(), now) {
 		r.measure(now)
 	}
 	size := r.sizeAgainst(op)
 	if size < limit {
-		return a, true
+		return resp, true
 	}
 	s.changes.mark(r) // so that the node reports the refusal
-	a = s.busy("shard-size", busySizeMs)
+	resp = s.busy("shard-size", busySizeMs)
 	if !space.AddsBytes(op) || r.size.RowBytes() < limit {
-		a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes with its records of request ids, and its limit is %d; until it is "+
+		resp.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes with its records of request ids, and its limit is %d; until it is "+
 			"split or those records expire, it rejects writes that have a request id", r.shard, r.size.Bytes(), limit)
-		return a, false
+		return resp, false
 	}
-	a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes and its limit is %d; until it is split, it accepts only reads "+
+	resp.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes and its limit is %d; until it is split, it accepts only reads "+
 		"and deletes",
 		r.shard, size, limit)
-	return a, false
+	return resp, false
 }
 
 // unqueue subtracts n bytes from what is counted as queued.
@@ -234,7 +234,7 @@ func (r *replica) unqueue(n int64) {
 }
 
 // refuseWrites answers all writes that are queued and not proposed.
-func (r *replica) refuseWrites(a wire.Answer) {
+func (r *replica) refuseWrites(resp wire.Response) {
 	rw := &r.worker
 	var n int64
 	for i := range rw.writes {
@@ -242,7 +242,7 @@ func (r *replica) refuseWrites(a wire.Answer) {
 	}
 	r.unqueue(n)
 	for i := range rw.writes {
-		r.complete(rw.writes[i].Waiter, rw.writes[i].Req, a)
+		r.complete(rw.writes[i].Waiter, rw.writes[i].Req, resp)
 	}
 	clear(rw.writes)
 	rw.writes = rw.writes[:0]
@@ -257,14 +257,14 @@ func (w *worker) propose(r *replica) {
 	if st.RaftState != raft.StateLeader || rw.nonvoter {
 		if st.Lead != 0 && r.lead.Load().leads {
 			// The replica has stepped down in this very pass. The answer should name the new leader.
-			r.refuseWrites(wire.Answer{Code: wire.NotLeader, Arg: uint64(r.storeOf(base.ReplicaID(st.Lead)))})
+			r.refuseWrites(wire.Response{Code: wire.NotLeader, Arg: uint64(r.storeOf(base.ReplicaID(st.Lead)))})
 			return
 		}
 		r.refuseWrites(r.notLeader())
 		return
 	}
 	if r.frozen.Load() != nil {
-		r.refuseWrites(s.merges.frozenAnswer())
+		r.refuseWrites(s.merges.frozenResponse())
 		return
 	}
 	if rw.freezing {
@@ -303,13 +303,13 @@ func (w *worker) propose(r *replica) {
 				_, _, _ = wire.DecodeOp(req.Raw, &op) // admitted
 				r.complete(req.Waiter, req.Req, r.mismatchOf(&op))
 			case req.Deadline <= w.now:
-				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.TimedOut})
+				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.TimedOut})
 			case req.state.sheddable && req.Deadline-w.now < min(fastest, shortDeadline):
 				r.complete(req.Waiter, req.Req, r.tooLate(req.Deadline-w.now, fastest))
 			case w.holds.refuses(r, req):
-				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.Sealed, Flags: wire.FlagLocked})
+				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.Sealed, Flags: wire.FlagLocked})
 			case !w.admitsIntent(r, req, data[wire.EntryHeaderSize:], st.Term):
-				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.Sealed})
+				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.Sealed})
 			default:
 				if p.foreground = p.foreground || req.state.class == foreground; req.state.class == lowPriority {
 					p.lowBytes += int64(len(req.Raw))
@@ -335,7 +335,7 @@ func (w *worker) propose(r *replica) {
 			wire.ExtendTTLs(data[wire.EntryHeaderSize:], doubt)
 		}
 		data = r.startEntry(p, data, wall)
-		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Stamp: wall}
+		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Timestamp: wall}
 		h.Hint = s.admissions.hint(r, p, w.now)
 		h.Append(data[:0])
 		p.bytes = int64(len(data))
@@ -358,7 +358,7 @@ func (w *worker) propose(r *replica) {
 	if err != nil {
 		// Raft has dropped all of them, by its own limit or since this leader is no member any more: none will happen.
 		for _, p := range rw.unbound {
-			s.answerWrite(r, p, s.busy("raft-dropped", busyGroupMs))
+			s.respondToWrite(r, p, s.busy("raft-dropped", busyGroupMs))
 		}
 		clear(rw.unbound)
 		rw.unbound = rw.unbound[:0]
@@ -415,10 +415,10 @@ func (w *worker) bind(r *replica, ents []raftpb.Entry) (writes int) {
 	return writes
 }
 
-// answerWrite answers the open requests of a proposal that is no longer pending.
-func (s *Store) answerWrite(r *replica, p *proposal, a wire.Answer) {
+// respondToWrite answers the open requests of a proposal that is no longer pending.
+func (s *Store) respondToWrite(r *replica, p *proposal, resp wire.Response) {
 	s.uncount(r, p)
-	r.answerOpen(p, a)
+	r.respondToOpen(p, resp)
 	p.free()
 }
 
@@ -427,10 +427,10 @@ func (s *Store) uncount(r *replica, p *proposal) {
 	s.used.uncommitted.Add(-p.bytes)
 }
 
-func (r *replica) answerOpen(p *proposal, a wire.Answer) {
+func (r *replica) respondToOpen(p *proposal, resp wire.Response) {
 	for i := range p.reqs {
 		if req := &p.reqs[i]; req.Waiter != nil {
-			r.complete(req.Waiter, req.Req, a)
+			r.complete(req.Waiter, req.Req, resp)
 			req.Waiter = nil
 		}
 	}
@@ -455,7 +455,7 @@ func (w *worker) resolve(r *replica, e *raftpb.Entry) *proposal {
 			return p
 		case p.index <= e.Index || p.term < e.Term:
 			rw.popPending()
-			s.answerWrite(r, p, r.notLeader())
+			s.respondToWrite(r, p, r.notLeader())
 		default:
 			return nil
 		}
@@ -469,45 +469,45 @@ func (q *requestState) popPending() {
 	q.pending = q.pending[:n]
 }
 
-// sweep answers requests that are past their deadline. It runs with the ticks, also while a Ready is in flight.
-func (w *worker) sweep(r *replica) {
+// timeOutRequests answers requests that are past their deadline. It runs with the ticks, also while a Ready is in flight.
+func (w *worker) timeOutRequests(r *replica) {
 	rw := &r.worker
 	r.in.Lock()
 	r.in.takeRequestsLocked(&r.worker)
 	r.in.Unlock()
 	if len(rw.writes) > 0 {
-		w.sweepWrites(r)
+		w.timeOutWrites(r)
 	}
 	if len(rw.pending) > 0 {
-		w.sweepPending(r)
+		w.timeOutPending(r)
 	}
 	if r.in.readCount.Load() > 0 {
-		w.sweepReads(r)
+		w.timeOutReads(r)
 	}
 }
 
-func (w *worker) sweepWrites(r *replica) {
+func (w *worker) timeOutWrites(r *replica) {
 	r.worker.writes = slices.DeleteFunc(r.worker.writes, func(req WriteRequest) bool {
 		if req.Deadline > w.now {
 			return false
 		}
 		r.unqueue(int64(len(req.Raw)))
-		r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.TimedOut})
+		r.complete(req.Waiter, req.Req, wire.Response{Code: wire.TimedOut})
 		return true
 	})
 }
 
-func (w *worker) sweepPending(r *replica) {
+func (w *worker) timeOutPending(r *replica) {
 	rw := &r.worker
 	leads := r.lead.Load()
 	orphaned := w.orphaned(r, leads)
 	rw.pending = slices.DeleteFunc(rw.pending, func(p *proposal) bool {
 		if orphaned {
-			r.answerOpen(p, orphanAnswer())
+			r.respondToOpen(p, orphanResponse())
 		}
 		for i := range p.reqs {
 			if req := &p.reqs[i]; req.Waiter != nil && req.Deadline <= w.now {
-				r.complete(req.Waiter, req.Req, answerText(wire.Ambiguous, "the deadline passed before the write was committed"))
+				r.complete(req.Waiter, req.Req, textResponse(wire.Ambiguous, "the deadline passed before the write was committed"))
 				req.Waiter = nil
 				p.open--
 			}
@@ -547,9 +547,9 @@ func (w *worker) orphaned(r *replica, l *leadership) bool {
 	return int(rw.orphans) > limit
 }
 
-// orphanAnswer is the answer to such writes. They are ambiguous, since the next leader may well commit them.
-func orphanAnswer() wire.Answer {
-	return answerText(wire.Ambiguous, "the leadership was lost before the write was committed")
+// orphanResponse is the answer to such writes. They are ambiguous, since the next leader may well commit them.
+func orphanResponse() wire.Response {
+	return textResponse(wire.Ambiguous, "the leadership was lost before the write was committed")
 }
 
 // tracked is an entry that this leader proposed and that is not a client write: a conf change, a boundary command or a

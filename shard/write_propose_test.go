@@ -47,7 +47,7 @@ func TestOnePassMakesOneCommitAndOneFramePerPeer(t *testing.T) {
 	})
 	commits, groupSum := histogram(t, n.store.metrics.commitGroups)
 	_, writeSum := histogram(t, n.store.metrics.commitWrites)
-	a := newAnswers(t)
+	a := newResponses(t)
 	var reqs []WriteRequest
 	for i := range groups {
 		for j := range writes {
@@ -90,7 +90,7 @@ func TestALargeQueueIsCutIntoEntriesOfBoundedSize(t *testing.T) {
 			}
 		}
 	})
-	a := newAnswers(t)
+	a := newResponses(t)
 	for i := range 100 {
 		c.write(n, op(wire.OpPut, 7, fmt.Sprint("k", i), fmt.Sprintf("%0500d", i)), a, 0)
 	}
@@ -114,7 +114,7 @@ func TestWaitingReadsShareOneReadIndex(t *testing.T) {
 	c.put(7, "a", "1")
 	n := c.leader(7)
 	before := n.store.contexts.Load()
-	a := newAnswers(t)
+	a := newResponses(t)
 	for range 50 {
 		c.readIndex(n, 7, a, 0)
 	}
@@ -131,7 +131,7 @@ func TestAWriteThatAnotherLeaderDisplacedIsDefinitelyNotDone(t *testing.T) {
 	old := c.leader(7)
 	old.store.workerOf(7).orphanLimit = 1000 // the next leader is slow to come
 	c.net.Isolate(old.id)
-	a := newAnswers(t)
+	a := newResponses(t)
 	var lost []uint64
 	for i := range 3 { // several entries, so that the log has a tail to cut
 		lost = append(lost, c.write(old, op(wire.OpPut, 7, "lost", fmt.Sprint(i)), a, time.Hour))
@@ -166,7 +166,7 @@ func TestAWriteOfALostLeaderThatTheNextOneCommitsIsAcknowledged(t *testing.T) {
 			c.net.Cut(id, old.id)
 		}
 	}
-	a := newAnswers(t)
+	a := newResponses(t)
 	req := c.write(old, op(wire.OpPut, 7, "k", "v"), a, time.Hour)
 	c.until("another leader", func() bool { n := c.leader(7); return n != nil && n != old })
 	if _, ok := a.of(req); ok {
@@ -186,7 +186,7 @@ func TestDeadlinesAreAmbiguousOnceProposedAndDefiniteBefore(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	release := c.holdSyncs(lead)
-	a := newAnswers(t)
+	a := newResponses(t)
 	for _, id := range c.ids() {
 		if id != lead.id {
 			c.net.Cut(id, lead.id)
@@ -224,7 +224,7 @@ func TestAStoppingStoreAnswersEverybodyOnce(t *testing.T) {
 	lead := c.leader(7)
 	c.net.Isolate(lead.id)
 	release := c.holdSyncs(lead)
-	a := newAnswers(t)
+	a := newResponses(t)
 	proposed := c.write(lead, op(wire.OpPut, 7, "p", "1"), a, time.Hour)
 	c.drain()
 	queued := c.write(lead, op(wire.OpPut, 7, "q", "1"), a, time.Hour)
@@ -250,7 +250,7 @@ func TestAReadWaitsUntilWhatWasCommittedBeforeItIsApplied(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	lead.hold = true
-	a := newAnswers(t)
+	a := newResponses(t)
 	w := c.write(lead, op(wire.OpPut, 7, "a", "2"), a, time.Hour)
 	c.settle()
 	r := c.readIndex(lead, 7, a, time.Hour)
@@ -282,7 +282,7 @@ func TestAFollowedWriteHasEveryStage(t *testing.T) {
 	c.put(7, "a", "1")
 	c.settled()
 	lead := c.leader(7)
-	a := newAnswers(t)
+	a := newResponses(t)
 	tr := &Trace{Arrived: c.clock.Boot()}
 	o := op(wire.OpPut, 7, "a", "2")
 	o.Version = c.desc(7).Epoch.Version
@@ -306,7 +306,7 @@ func TestAFollowedReadHasItsStages(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	c.settled()
-	a := newAnswers(t)
+	a := newResponses(t)
 	tr := &Trace{Arrived: c.clock.Boot()}
 	a.expect(1)
 	c.leader(7).store.ReadIndex([]ReadRequest{{Shard: 7, Version: c.desc(7).Epoch.Version, Req: 1, Waiter: a, Trace: tr}})
@@ -325,7 +325,7 @@ func TestAFollowedReadHasItsStages(t *testing.T) {
 func TestARefusedWriteIsNeverApplied(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
-	a := newAnswers(t)
+	a := newResponses(t)
 	tr := &Trace{Arrived: 1}
 	o := op(wire.OpPut, 7, "a", "2")
 	lead := c.leader(7)

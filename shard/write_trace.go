@@ -50,7 +50,7 @@ const (
 	StageCommit
 	StageApply
 	StageRead
-	StageAnswer
+	StageResponse
 	StageTotal
 
 	NumStages

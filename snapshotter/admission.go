@@ -45,7 +45,7 @@ func newAdmission(slots, places int, bytes uint64) *admission {
 
 // enter waits for a slot and, beside it, bytes of staging, at most for patience. It fails with errTooMany, errBusy or
 // the context's cause.
-func (a *admission) enter(ctx context.Context, p Priority, bytes uint64, patience time.Duration) error {
+func (a *admission) enter(ctx context.Context, p Priority, bytes uint64, timeout time.Duration) error {
 	t := &ticket{priority: p, bytes: bytes, granted: make(chan struct{})}
 	a.mu.Lock()
 	at := len(a.mu.waiting)
@@ -65,7 +65,7 @@ func (a *admission) enter(ctx context.Context, p Priority, bytes uint64, patienc
 		close(crowded.granted)
 	}
 
-	timer := time.NewTimer(patience)
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	var cause error
 	select {
@@ -145,22 +145,22 @@ func (a *admission) state() (slots int, bytes uint64, waiting int) {
 // log any more, and the repair of one shard would cost all others a replica. What was granted is held to the same, should
 // the disk fill up by other means meanwhile; what was staged is deleted then.
 
-// takeRoom promises a snapshot room for total bytes, of which it may have brought some, or says why there is none. Whoever is
+// reserveSpace promises a snapshot room for total bytes, of which it may have brought some, or says why there is none. Whoever is
 // told so has taken nothing, and does no harm to what is under way.
-func (s *Service) takeRoom(sn *session, m *engine.SnapshotMeta, total uint64) *refusal {
+func (s *Service) reserveSpace(sn *session, m *engine.SnapshotMeta, total uint64) *refusal {
 	rank, name := freespace.Deferrable, "disk-low"
 	if rep, ok := m.Desc.Replica(m.To); ok && rep.Role != base.RoleLearner {
 		rank, name = freespace.Urgent, voterLimitName
 	}
-	if sn.room == nil {
-		sn.room = s.cfg.Engine.SpaceAccount().Open()
+	if sn.reservation == nil {
+		sn.reservation = s.cfg.Engine.SpaceAccount().Open()
 	}
-	return s.noRoom(sn.room.Reserve(rank, total-min(total, sn.bytes)), name)
+	return s.noRoom(sn.reservation.Reserve(rank, total-min(total, sn.bytes)), name)
 }
 
-// keepsRoom says why the rest of a snapshot, whose next chunk has the given size, does not fit any more. It returns nil if it does.
-func (s *Service) keepsRoom(sn *session, chunk uint64) *refusal {
-	_, err := sn.room.MayWrite(max(sn.room.Left(), chunk))
+// checkReservation says why the rest of a snapshot, whose next chunk has the given size, does not fit any more. It returns nil if it does.
+func (s *Service) checkReservation(sn *session, chunk uint64) *refusal {
+	_, err := sn.reservation.MayWrite(max(sn.reservation.Left(), chunk))
 	return s.noRoom(err, voterLimitName)
 }
 

@@ -139,9 +139,9 @@ func (s *Service) runJob(j *job) {
 // transfer is what outlives a broken stream: the snapshot's name at the receiver, the view, and the position.
 type transfer struct {
 	id    [16]byte
-	small []*engine.Chunk // the whole state, nil if it is streamed from the view
-	view  *engine.View    // pinned once granted; nil for a small shard
-	meta  []byte          // what the view, or small, holds; nil before
+	small []*engine.Chunk   // the whole state, nil if it is streamed from the view
+	view  *engine.ShardView // pinned once granted; nil for a small shard
+	meta  []byte            // what the view, or small, holds; nil before
 	total uint64
 
 	advanced atomic.Int64 // boot time at which the snapshot was granted, or last got further than ever

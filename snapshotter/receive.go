@@ -278,7 +278,7 @@ func (r *recvStream) serve() error {
 	}
 	held = true
 	sn.reserved += want
-	if no := s.takeRoom(sn, meta, sn.reserved); no != nil {
+	if no := s.reserveSpace(sn, meta, sn.reserved); no != nil {
 		return r.end(no)
 	}
 	if err := r.grant(); err != nil {
@@ -396,7 +396,7 @@ func (r *recvStream) again(f *sharddv1.SnapshotReserve) error {
 		return err
 	}
 	r.reserveAtLeast(f.GetTotalBytes())
-	if no := r.s.takeRoom(r.sn, m, r.sn.reserved); no != nil {
+	if no := r.s.reserveSpace(r.sn, m, r.sn.reserved); no != nil {
 		return no
 	}
 	return nil
@@ -419,7 +419,7 @@ func (r *recvStream) stage(c *engine.Chunk) error {
 		r.s.metrics.damaged.Inc()
 		return status.Errorf(codes.DataLoss, "chunk %d arrived with checksum %08x, want %08x", c.Seq, sum, c.CRC)
 	}
-	if no := r.s.keepsRoom(r.sn, uint64(c.Size)); no != nil {
+	if no := r.s.checkReservation(r.sn, uint64(c.Size)); no != nil {
 		return no
 	}
 	err := r.newStaging()
@@ -429,7 +429,7 @@ func (r *recvStream) stage(c *engine.Chunk) error {
 	switch {
 	case err == nil:
 		r.sn.bytes += uint64(c.Size)
-		r.sn.room.Wrote(uint64(c.Size))
+		r.sn.reservation.Wrote(uint64(c.Size))
 		r.reserveAtLeast(r.sn.bytes)
 		return r.staged()
 	case errors.Is(err, engine.ErrCorrupt), errors.Is(err, engine.ErrChunkOrder):
@@ -507,8 +507,8 @@ func (s *Service) discard(sn *session) {
 				"shard", sn.shard.String(), "error", err)
 		}
 	}
-	if sn.room != nil {
-		sn.room.Release()
+	if sn.reservation != nil {
+		sn.reservation.Release()
 	}
 	if sn.reserved > 0 {
 		s.admission.resize(sn.reserved, 0)

@@ -31,14 +31,14 @@ type session struct {
 	result   error         // nil: installed, or not needed
 
 	// The owner's; nobody's once finished.
-	meta     []byte // as it came
-	state    *engine.SnapshotMeta
-	staging  *engine.Staging        // nil before the first chunk
-	bytes    uint64                 // of the staged chunks, as sent
-	room     *freespace.Reservation // on the disk; nil before takeRoom
-	reserved uint64                 // bytes held in the admission
-	checked  time.Duration          // spent on verifying and writing chunks
-	resumes  int
+	meta        []byte // as it came
+	state       *engine.SnapshotMeta
+	staging     *engine.Staging        // nil before the first chunk
+	bytes       uint64                 // of the staged chunks, as sent
+	reservation *freespace.Reservation // on the disk; nil before reserveSpace
+	reserved    uint64                 // bytes held in the admission
+	checked     time.Duration          // spent on verifying and writing chunks
+	resumes     int
 }
 
 type stage uint8

@@ -67,7 +67,7 @@ func (s *Service) firstMeta(j *job) (m *engine.SnapshotMeta, err error) {
 	return s.metaOf(j, v, v.ApproxBytes()), v.Close()
 }
 
-func (s *Service) metaOf(j *job, v *engine.View, size uint64) *engine.SnapshotMeta {
+func (s *Service) metaOf(j *job, v *engine.ShardView, size uint64) *engine.SnapshotMeta {
 	return &engine.SnapshotMeta{
 		Shard: j.req.Shard, From: j.req.From, To: j.req.To, FromStore: j.leader, ToStore: j.req.ToStore,
 		RaftTerm: j.req.Term, Desc: v.Desc(), Applied: v.Applied(), ApproxBytes: size,
@@ -75,8 +75,8 @@ func (s *Service) metaOf(j *job, v *engine.View, size uint64) *engine.SnapshotMe
 }
 
 // openView pins the replica's state and checks that it is what was asked for.
-func (s *Service) openView(j *job) (*engine.View, error) {
-	v, err := s.cfg.Engine.OpenView(j.req.Shard)
+func (s *Service) openView(j *job) (*engine.ShardView, error) {
+	v, err := s.cfg.Engine.OpenShardView(j.req.Shard)
 	if err != nil {
 		return nil, err
 	}
@@ -115,7 +115,7 @@ func (s *Service) chunkBytes() int {
 }
 
 // build makes chunks from a position on, one ahead of the stream, until there are no more or ctx ends. It closes out.
-func (s *Service) build(ctx context.Context, j *job, v *engine.View, seq uint32, from []byte, out chan<- built) {
+func (s *Service) build(ctx context.Context, j *job, v *engine.ShardView, seq uint32, from []byte, out chan<- built) {
 	defer close(out)
 	for more := true; more; seq++ {
 		var b built

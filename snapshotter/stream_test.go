@@ -160,7 +160,7 @@ func TestABrokenStreamGoesOnBehindWhatIsStaged(t *testing.T) {
 // stateBytes is what the shard takes as tables.
 func (p *pair) stateBytes(d *base.Descriptor) (n uint64) {
 	p.t.Helper()
-	v, err := p.from.engine.OpenView(d.Shard)
+	v, err := p.from.engine.OpenShardView(d.Shard)
 	if err != nil {
 		p.t.Fatal(err)
 	}

@@ -23,11 +23,11 @@ import (
 //
 //	kindMessages    0 u8 type | 1 u8 flags | 2 u16 context | 4 u32 entries | 8 u64 shard | 16 u64 from | 24 u64 to
 //	                32 u64 term | 40 u64 log term | 48 u64 index | 56 u64 commit | 64 u64 reject hint
-//	                if msgStamped: u64 epoch | u64 commit
+//	                if msgHasAck: u64 epoch | u64 commit
 //	                then the context
 //	                then per entry: 0 u64 term | 8 u64 index | 16 u32 length of data | 20 u8 type | 21 u24 reserved (0)
 //	kindHeartbeats  0 u64 shard | 8 u64 from | 16 u64 to | 24 u64 term | 32 u64 commit | 40 u8 flags
-//	                if beatStamped: 41 u64 epoch | 49 u64 commit
+//	                if heartbeatHasAck: 41 u64 epoch | 49 u64 commit
 //	kindLiveness    no records; the body is one store's word to another, which package shard/liveness lays out; count is 0
 //	kindHello       see hello.go
 //	kindRefusal     see hello.go
@@ -35,12 +35,12 @@ import (
 //
 // The stores of a message are those of the stream that carries it, as its two Hellos agreed.
 const (
-	frameVersion = 1
-	headerSize   = 16
-	messageSize  = 72
-	entrySize    = 24
-	beatSize     = 41
-	stampSize    = 16
+	frameVersion  = 1
+	headerSize    = 16
+	messageSize   = 72
+	entrySize     = 24
+	heartbeatSize = 41
+	ackSize       = 16
 
 	// maxBody bounds the body of a frame, and so what one decompression may allocate. It holds the largest entry (a
 	// full pass of proposals, 4 MiB of batch) several times.
@@ -68,11 +68,11 @@ const (
 const (
 	flagSnappy uint8 = 1 << 0
 
-	msgReject  uint8 = 1 << 0
-	msgStamped uint8 = 1 << 1
+	msgReject uint8 = 1 << 0
+	msgHasAck uint8 = 1 << 1
 
-	beatResponse uint8 = 1 << 0
-	beatStamped  uint8 = 1 << 1
+	heartbeatResponse uint8 = 1 << 0
+	heartbeatHasAck   uint8 = 1 << 1
 )
 
 // ErrFrame marks bytes that are not a frame of this protocol. The stream they came on is closed.
@@ -120,20 +120,20 @@ func parseHeader(b []byte) (frameHeader, error) {
 
 // recordSize is the length of a message's records, dataSize that of its entries' data, in bytes.
 func recordSize(m *raftwire.RaftMessage) int {
-	return messageSize + stampLen(m) + len(m.Msg.Context) + entrySize*len(m.Msg.Entries)
+	return messageSize + ackLen(m) + len(m.Msg.Context) + entrySize*len(m.Msg.Entries)
 }
 
-// beatLen is the length of a message's compact record; isBeat holds.
-func beatLen(m *raftwire.RaftMessage) int { return beatSize + stampLen(m) }
+// heartbeatLen is the length of a message's compact record; isHeartbeat holds.
+func heartbeatLen(m *raftwire.RaftMessage) int { return heartbeatSize + ackLen(m) }
 
-func stampLen(m *raftwire.RaftMessage) int {
-	if m.Stamp.Epoch != 0 {
-		return stampSize
+func ackLen(m *raftwire.RaftMessage) int {
+	if m.LeaseAck.Epoch != 0 {
+		return ackSize
 	}
 	return 0
 }
 
-func appendStamp(b []byte, s raftwire.Stamp) []byte {
+func appendAck(b []byte, s raftwire.LeaseAck) []byte {
 	if s.Epoch == 0 {
 		return b
 	}
@@ -141,9 +141,9 @@ func appendStamp(b []byte, s raftwire.Stamp) []byte {
 	return binary.BigEndian.AppendUint64(b, s.Commit)
 }
 
-// parseStamp reads a stamp that its flag announces; b has room for it.
-func parseStamp(b []byte) (raftwire.Stamp, error) {
-	s := raftwire.Stamp{Epoch: binary.BigEndian.Uint64(b), Commit: binary.BigEndian.Uint64(b[8:])}
+// parseAck reads a stamp that its flag announces; b has room for it.
+func parseAck(b []byte) (raftwire.LeaseAck, error) {
+	s := raftwire.LeaseAck{Epoch: binary.BigEndian.Uint64(b), Commit: binary.BigEndian.Uint64(b[8:])}
 	if s.Epoch == 0 {
 		return s, fmt.Errorf("a timestamp has epoch 0: %w", ErrFrame)
 	}
@@ -165,8 +165,8 @@ func appendRecord(b []byte, m *raftwire.RaftMessage) []byte {
 	if msg.Reject {
 		flags |= msgReject
 	}
-	if m.Stamp.Epoch != 0 {
-		flags |= msgStamped
+	if m.LeaseAck.Epoch != 0 {
+		flags |= msgHasAck
 	}
 	b = append(b, byte(msg.Type), flags)
 	b = binary.BigEndian.AppendUint16(b, uint16(len(msg.Context)))
@@ -179,7 +179,7 @@ func appendRecord(b []byte, m *raftwire.RaftMessage) []byte {
 	b = binary.BigEndian.AppendUint64(b, msg.Index)
 	b = binary.BigEndian.AppendUint64(b, msg.Commit)
 	b = binary.BigEndian.AppendUint64(b, msg.RejectHint)
-	b = appendStamp(b, m.Stamp)
+	b = appendAck(b, m.LeaseAck)
 	b = append(b, msg.Context...)
 	for i := range msg.Entries {
 		e := &msg.Entries[i]
@@ -191,14 +191,14 @@ func appendRecord(b []byte, m *raftwire.RaftMessage) []byte {
 	return b
 }
 
-// isBeat reports whether a message fits a compact heartbeat record: a heartbeat or its response without context.
-func isBeat(m *raftpb.Message) bool {
+// isHeartbeat reports whether a message fits a compact heartbeat record: a heartbeat or its response without context.
+func isHeartbeat(m *raftpb.Message) bool {
 	return (m.Type == raftpb.MsgHeartbeat || m.Type == raftpb.MsgHeartbeatResp) && len(m.Context) == 0 &&
 		len(m.Entries) == 0 && m.Index == 0 && m.LogTerm == 0 && m.RejectHint == 0 && !m.Reject
 }
 
-// appendBeat encodes the compact form; isBeat holds.
-func appendBeat(b []byte, m *raftwire.RaftMessage) []byte {
+// appendHeartbeat encodes the compact form; isHeartbeat holds.
+func appendHeartbeat(b []byte, m *raftwire.RaftMessage) []byte {
 	b = binary.BigEndian.AppendUint64(b, uint64(m.Shard))
 	b = binary.BigEndian.AppendUint64(b, uint64(m.From))
 	b = binary.BigEndian.AppendUint64(b, uint64(m.To))
@@ -206,12 +206,12 @@ func appendBeat(b []byte, m *raftwire.RaftMessage) []byte {
 	b = binary.BigEndian.AppendUint64(b, m.Msg.Commit)
 	var flags uint8
 	if m.Msg.Type == raftpb.MsgHeartbeatResp {
-		flags |= beatResponse
+		flags |= heartbeatResponse
 	}
-	if m.Stamp.Epoch != 0 {
-		flags |= beatStamped
+	if m.LeaseAck.Epoch != 0 {
+		flags |= heartbeatHasAck
 	}
-	return appendStamp(append(b, flags), m.Stamp)
+	return appendAck(append(b, flags), m.LeaseAck)
 }
 
 // checkMessage says why a message can not be encoded, or nil.
@@ -236,18 +236,18 @@ func AppendFrame(buf []byte, msgs []raftwire.RaftMessage) ([]byte, error) {
 	at := len(buf)
 	var header [headerSize]byte
 	buf = append(buf, header[:]...)
-	beats := len(msgs) > 0
+	heartbeats := len(msgs) > 0
 	for i := range msgs {
 		if err := checkMessage(&msgs[i]); err != nil {
 			return nil, err
 		}
-		beats = beats && isBeat(&msgs[i].Msg)
+		heartbeats = heartbeats && isHeartbeat(&msgs[i].Msg)
 	}
 	h := frameHeader{kind: kindMessages, count: uint32(len(msgs))}
-	if beats {
+	if heartbeats {
 		h.kind = kindHeartbeats
 		for i := range msgs {
-			buf = appendBeat(buf, &msgs[i])
+			buf = appendHeartbeat(buf, &msgs[i])
 		}
 		h.records = uint32(len(buf) - at - headerSize)
 	} else {
@@ -308,7 +308,7 @@ func decodeBody(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwi
 	[]raftwire.RaftMessage, int, error) {
 	switch h.kind {
 	case kindHeartbeats:
-		out, err := decodeBeats(h, body, from, to, msgs)
+		out, err := decodeHeartbeats(h, body, from, to, msgs)
 		return out, 0, err
 	case kindMessages:
 		return decodeMessages(h, body, from, to, msgs)
@@ -316,32 +316,32 @@ func decodeBody(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwi
 	return msgs, 0, fmt.Errorf("kind %d carries no raft messages: %w", h.kind, ErrFrame)
 }
 
-func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwire.RaftMessage) (
+func decodeHeartbeats(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwire.RaftMessage) (
 	[]raftwire.RaftMessage, error) {
-	if uint64(h.count)*beatSize > uint64(len(body)) || h.records != h.body {
+	if uint64(h.count)*heartbeatSize > uint64(len(body)) || h.records != h.body {
 		return msgs, fmt.Errorf("%d heartbeats in %d bytes: %w", h.count, len(body), ErrFrame)
 	}
 	u64 := binary.BigEndian.Uint64
 	for range h.count {
-		if len(body) < beatSize {
+		if len(body) < heartbeatSize {
 			return msgs, fmt.Errorf("heartbeat of %d bytes: %w", len(body), ErrFrame)
 		}
-		size := beatSize
-		var stamp raftwire.Stamp
+		size := heartbeatSize
+		var ack raftwire.LeaseAck
 		switch flags := body[40]; {
-		case flags&^(beatResponse|beatStamped) != 0:
+		case flags&^(heartbeatResponse|heartbeatHasAck) != 0:
 			return msgs, fmt.Errorf("unknown heartbeat flags %#x: %w", flags, ErrFrame)
-		case flags&beatStamped != 0:
-			if size += stampSize; len(body) < size {
+		case flags&heartbeatHasAck != 0:
+			if size += ackSize; len(body) < size {
 				return msgs, fmt.Errorf("stamped heartbeat of %d bytes: %w", len(body), ErrFrame)
 			}
 			var err error
-			if stamp, err = parseStamp(body[beatSize:]); err != nil {
+			if ack, err = parseAck(body[heartbeatSize:]); err != nil {
 				return msgs, err
 			}
 		}
 		t := raftpb.MsgHeartbeat
-		if body[40]&beatResponse != 0 {
+		if body[40]&heartbeatResponse != 0 {
 			t = raftpb.MsgHeartbeatResp
 		}
 		msgs = append(msgs, raftwire.RaftMessage{
@@ -350,7 +350,7 @@ func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []raftw
 			Msg: raftpb.Message{
 				Type: t, From: u64(body[8:]), To: u64(body[16:]), Term: u64(body[24:]), Commit: u64(body[32:]),
 			},
-			Stamp: stamp,
+			LeaseAck: ack,
 		})
 		body = body[size:]
 	}
@@ -385,16 +385,16 @@ func decodeMessages(h frameHeader, body []byte, from, to base.StoreID, msgs []ra
 				Reject: rec[1]&msgReject != 0,
 			},
 		}
-		if rec[1]&^(msgReject|msgStamped) != 0 {
+		if rec[1]&^(msgReject|msgHasAck) != 0 {
 			return msgs, refused, fmt.Errorf("unknown message flags %#x: %w", rec[1], ErrFrame)
 		}
 		at := messageSize
-		if rec[1]&msgStamped != 0 {
+		if rec[1]&msgHasAck != 0 {
 			var err error
-			if m.Stamp, err = parseStamp(rec[at:]); err != nil {
+			if m.LeaseAck, err = parseAck(rec[at:]); err != nil {
 				return msgs, refused, err
 			}
-			at += stampSize
+			at += ackSize
 		}
 		if ctx > 0 {
 			m.Msg.Context = rec[at : at+ctx : at+ctx]
@@ -439,8 +439,8 @@ func countEntries(count uint32, rec []byte) (entries int, err error) {
 		}
 		n := binary.BigEndian.Uint32(rec[4:])
 		need := messageSize + uint64(binary.BigEndian.Uint16(rec[2:])) + entrySize*uint64(n)
-		if rec[1]&msgStamped != 0 {
-			need += stampSize
+		if rec[1]&msgHasAck != 0 {
+			need += ackSize
 		}
 		if need > uint64(len(rec)) {
 			return 0, fmt.Errorf("message %d of %d: %d bytes left, want %d: %w", i, count, len(rec), need, ErrFrame)

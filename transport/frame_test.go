@@ -45,7 +45,7 @@ func drawMessage(t *rapid.T) raftwire.RaftMessage {
 		m.Msg.Context = ctx
 	}
 	if rapid.Bool().Draw(t, "stamped") {
-		m.Stamp = raftwire.Stamp{Epoch: rapid.Uint64Min(1).Draw(t, "epoch"), Commit: u64.Draw(t, "stamp commit")}
+		m.LeaseAck = raftwire.LeaseAck{Epoch: rapid.Uint64Min(1).Draw(t, "epoch"), Commit: u64.Draw(t, "stamp commit")}
 	}
 	for range rapid.IntRange(0, 4).Draw(t, "entries") {
 		e := raftpb.Entry{Term: u64.Draw(t, "entry term"), Index: u64.Draw(t, "entry index"),
@@ -93,7 +93,7 @@ func TestFrameRoundTrip(t *testing.T) {
 	})
 }
 
-func beatMessage(shard base.ShardID, resp bool) raftwire.RaftMessage {
+func heartbeatMessage(shard base.ShardID, resp bool) raftwire.RaftMessage {
 	m := raftwire.RaftMessage{Shard: shard, From: 1, To: 2, FromStore: 3, ToStore: 4, Msg: raftpb.Message{
 		Type: raftpb.MsgHeartbeat, From: 1, To: 2, Term: 9, Commit: 77}}
 	if resp {
@@ -103,7 +103,7 @@ func beatMessage(shard base.ShardID, resp bool) raftwire.RaftMessage {
 }
 
 func TestHeartbeatsTakeFortyOneBytesEach(t *testing.T) {
-	msgs := []raftwire.RaftMessage{beatMessage(1, false), beatMessage(2, true), beatMessage(3, false)}
+	msgs := []raftwire.RaftMessage{heartbeatMessage(1, false), heartbeatMessage(2, true), heartbeatMessage(3, false)}
 	frame, err := AppendFrame(nil, msgs)
 	if err != nil || len(frame) != headerSize+3*41 {
 		t.Fatalf("%d bytes, %v", len(frame), err)
@@ -118,14 +118,14 @@ func TestHeartbeatsTakeFortyOneBytesEach(t *testing.T) {
 	}
 }
 
-func stampedBeat(shard base.ShardID) raftwire.RaftMessage {
-	m := beatMessage(shard, true)
-	m.Stamp = raftwire.Stamp{Epoch: 3<<32 | 7, Commit: 76}
+func heartbeatWithAck(shard base.ShardID) raftwire.RaftMessage {
+	m := heartbeatMessage(shard, true)
+	m.LeaseAck = raftwire.LeaseAck{Epoch: 3<<32 | 7, Commit: 76}
 	return m
 }
 
-func TestAStampCostsSixteenBytesInAHeartbeatToo(t *testing.T) {
-	msgs := []raftwire.RaftMessage{beatMessage(1, true), stampedBeat(2), beatMessage(3, false), stampedBeat(4)}
+func TestALeaseAckCostsSixteenBytesInAHeartbeatToo(t *testing.T) {
+	msgs := []raftwire.RaftMessage{heartbeatMessage(1, true), heartbeatWithAck(2), heartbeatMessage(3, false), heartbeatWithAck(4)}
 	frame, err := AppendFrame(nil, msgs)
 	if err != nil || frame[1] != byte(kindHeartbeats) || len(frame) != headerSize+4*41+2*16 {
 		t.Fatalf("kind %d, %d bytes, %v", frame[1], len(frame), err)
@@ -143,7 +143,7 @@ func TestAStampCostsSixteenBytesInAHeartbeatToo(t *testing.T) {
 	for name, spoil := range map[string]func([]byte) []byte{
 		"epoch 0":    func(b []byte) []byte { clear(b[headerSize+2*41 : headerSize+2*41+8]); return b },
 		"cut":        func(b []byte) []byte { return b[:len(b)-16] },
-		"no flag":    func(b []byte) []byte { b[headerSize+41+40] = beatResponse; return b },
+		"no flag":    func(b []byte) []byte { b[headerSize+41+40] = heartbeatResponse; return b },
 		"other flag": func(b []byte) []byte { b[headerSize+40] |= 1 << 2; return b },
 	} {
 		b := spoil(bytes.Clone(frame))
@@ -174,7 +174,7 @@ func checkGolden(t *testing.T, name string, got []byte) {
 }
 
 func goldenHello() hello {
-	return hello{protoMin: 1, protoMax: 2, speaks: clusterversion.Range{Least: 2, Greatest: 3}, active: 2,
+	return hello{protoMin: 1, protoMax: 2, supported: clusterversion.Range{Least: 2, Greatest: 3}, active: 2,
 		cluster: base.ClusterID{1, 2, 15: 16}, store: 4, dest: 5, incarnation: 6, process: 7, addr: "host:1234"}
 }
 
@@ -184,21 +184,21 @@ func TestGoldenBytes(t *testing.T) {
 		t.Fatal(err)
 	}
 	checkGolden(t, "messages.hex", frame)
-	stamped := goldenMessages()
-	stamped[1].Stamp, stamped[2].Stamp = raftwire.Stamp{Epoch: 3<<32 | 7, Commit: 99}, raftwire.Stamp{Epoch: 1}
-	if frame, err = AppendFrame(nil, stamped); err != nil {
+	withAck := goldenMessages()
+	withAck[1].LeaseAck, withAck[2].LeaseAck = raftwire.LeaseAck{Epoch: 3<<32 | 7, Commit: 99}, raftwire.LeaseAck{Epoch: 1}
+	if frame, err = AppendFrame(nil, withAck); err != nil {
 		t.Fatal(err)
 	}
 	checkGolden(t, "stamped-messages.hex", frame)
-	beats, err := AppendFrame(nil, []raftwire.RaftMessage{beatMessage(1, false), beatMessage(2, true)})
+	heartbeats, err := AppendFrame(nil, []raftwire.RaftMessage{heartbeatMessage(1, false), heartbeatMessage(2, true)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	checkGolden(t, "heartbeats.hex", beats)
-	if beats, err = AppendFrame(nil, []raftwire.RaftMessage{stampedBeat(1), beatMessage(2, true)}); err != nil {
+	checkGolden(t, "heartbeats.hex", heartbeats)
+	if heartbeats, err = AppendFrame(nil, []raftwire.RaftMessage{heartbeatWithAck(1), heartbeatMessage(2, true)}); err != nil {
 		t.Fatal(err)
 	}
-	checkGolden(t, "stamped-heartbeats.hex", beats)
+	checkGolden(t, "stamped-heartbeats.hex", heartbeats)
 	checkGolden(t, "liveness.hex", livenessFrame([]byte("one store's word")).finish().Materialize())
 	h := goldenHello()
 	checkGolden(t, "hello-versions.hex", h.append(nil))
@@ -301,12 +301,12 @@ func TestCompressionStopsTryingWhereItDoesNotPay(t *testing.T) {
 }
 
 func FuzzDecodeFrame(f *testing.F) {
-	stamped := goldenMessages()
-	stamped[0].Stamp = raftwire.Stamp{Epoch: 9, Commit: 9}
-	frame, _ := AppendFrame(nil, stamped)
+	withAck := goldenMessages()
+	withAck[0].LeaseAck = raftwire.LeaseAck{Epoch: 9, Commit: 9}
+	frame, _ := AppendFrame(nil, withAck)
 	packed, _ := build(append(goldenMessages(), goldenMessages()...), 0)
-	beats, _ := AppendFrame(nil, []raftwire.RaftMessage{beatMessage(1, false), stampedBeat(2)})
-	for _, b := range [][]byte{frame, packed, beats, smallFrame(kindPing).Materialize(), nil} {
+	heartbeats, _ := AppendFrame(nil, []raftwire.RaftMessage{heartbeatMessage(1, false), heartbeatWithAck(2)})
+	for _, b := range [][]byte{frame, packed, heartbeats, smallFrame(kindPing).Materialize(), nil} {
 		f.Add(b)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {

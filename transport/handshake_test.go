@@ -217,7 +217,7 @@ func TestGarbageIsRefusedAndHarmsNobody(t *testing.T) {
 			defer c.Close()
 			io.WriteString(c, junk)
 			c.(*net.TCPConn).CloseWrite()
-			c.SetReadDeadline(time.Now().Add(patience))
+			c.SetReadDeadline(time.Now().Add(waitTimeout))
 			if _, err := io.Copy(io.Discard, c); errors.Is(err, net.ErrClosed) {
 				t.Error(err)
 			}

@@ -23,8 +23,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience bounds every wait of these tests; nothing waits for it to pass.
-const patience = 30 * time.Second
+// waitTimeout bounds every wait of these tests; nothing waits for it to pass.
+const waitTimeout = 30 * time.Second
 
 // book is an address book that all stores of a test share.
 type book struct {
@@ -121,7 +121,7 @@ func (r *recorder) Liveness(from base.StoreID, incarnation uint64, payload []byt
 func (r *recorder) until(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	expired := false
-	stop := time.AfterFunc(patience, func() {
+	stop := time.AfterFunc(waitTimeout, func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		expired = true
@@ -248,7 +248,7 @@ func voteMsg(index uint64) raftwire.RaftMessage {
 		Type: raftpb.MsgVote, From: 1, To: 2, Term: 3, Index: index}}
 }
 
-func beatMsg(shard base.ShardID) raftwire.RaftMessage {
+func heartbeatMsg(shard base.ShardID) raftwire.RaftMessage {
 	return raftwire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
 		Type: raftpb.MsgHeartbeat, From: 1, To: 2, Term: 3, Commit: 4}}
 }
@@ -280,7 +280,7 @@ func sendUntil(t testing.TB, from, to *store, m raftwire.RaftMessage) {
 // untilMetric polls a counter until it is at least one.
 func untilMetric(t *testing.T, what string, c prometheus.Metric) {
 	t.Helper()
-	testutil.Poll{Limit: patience, Every: time.Millisecond}.Until(t, what, func() bool { return testutil.Value(t, c) >= 1 })
+	testutil.Poll{Limit: waitTimeout, Every: time.Millisecond}.Until(t, what, func() bool { return testutil.Value(t, c) >= 1 })
 }
 
 func fencedBy(t *testing.T, s *store) error {
@@ -288,7 +288,7 @@ func fencedBy(t *testing.T, s *store) error {
 	select {
 	case err := <-s.fenced:
 		return err
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("the store was not told that it is fenced")
 		return nil
 	}

@@ -38,10 +38,10 @@ func TestHeartbeatsPassAFullBulkLane(t *testing.T) {
 		for full := testutil.Value(t, drops); testutil.Value(t, drops) == full; {
 			one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, 1<<20, data)})
 		}
-		beat, read := beatMsg(1), beatMsg(2)
+		heartbeat, read := heartbeatMsg(1), heartbeatMsg(2)
 		read.Msg.Context = []byte{byte(round)}
-		one.tr.Send(2, []raftwire.RaftMessage{beat, read})
-		back := beat
+		one.tr.Send(2, []raftwire.RaftMessage{heartbeat, read})
+		back := heartbeat
 		back.From, back.To = 2, 1
 		back.Msg.Type, back.Msg.From, back.Msg.To, back.Msg.Commit = raftpb.MsgHeartbeatResp, 2, 1, 0
 		two.tr.Send(1, []raftwire.RaftMessage{back})

@@ -33,7 +33,7 @@ const (
 // incarnation apart.
 type hello struct {
 	protoMin, protoMax uint32
-	speaks             clusterversion.Range   // cluster versions
+	supported          clusterversion.Range   // cluster versions
 	active             clusterversion.Version // the cluster's, as the sender knows it
 	cluster            base.ClusterID
 	store, dest        base.StoreID
@@ -45,7 +45,7 @@ type hello struct {
 // greeting is how this store introduces itself to another.
 func (t *Transport) greeting(to base.StoreID) *hello {
 	h := &hello{
-		protoMin: protoMin, protoMax: protoMax, speaks: t.cfg.Speaks, cluster: t.cfg.Cluster, store: t.cfg.Store, dest: to,
+		protoMin: protoMin, protoMax: protoMax, supported: t.cfg.Supported, cluster: t.cfg.Cluster, store: t.cfg.Store, dest: to,
 		incarnation: t.cfg.Incarnation, process: t.process, addr: t.cfg.Address,
 	}
 	if t.cfg.Gate != nil {
@@ -61,9 +61,9 @@ func (t *Transport) vetVersion(h *hello) *refusal {
 		return nil
 	}
 	have := t.cfg.Gate.Active()
-	err := h.speaks.Check(h.store.String(), max(have, h.active))
+	err := h.supported.Check(h.store.String(), max(have, h.active))
 	if err == nil {
-		err = t.cfg.Speaks.Check(t.cfg.Store.String(), h.active)
+		err = t.cfg.Supported.Check(t.cfg.Store.String(), h.active)
 	}
 	if err != nil {
 		return &refusal{reason: RefusedVersion, text: err.Error()}
@@ -80,7 +80,7 @@ func (h *hello) append(b []byte) []byte {
 	b = append(b, helloMagic...)
 	b = binary.BigEndian.AppendUint32(b, h.protoMin)
 	b = binary.BigEndian.AppendUint32(b, h.protoMax)
-	b = binary.BigEndian.AppendUint32(b, uint32(h.speaks.Greatest))
+	b = binary.BigEndian.AppendUint32(b, uint32(h.supported.Greatest))
 	b = binary.BigEndian.AppendUint32(b, uint32(h.active))
 	b = append(b, h.cluster[:]...)
 	b = binary.BigEndian.AppendUint64(b, uint64(h.store))
@@ -90,7 +90,7 @@ func (h *hello) append(b []byte) []byte {
 	addr := h.addr[:min(len(h.addr), maxHello-helloFixed-4)]
 	b = binary.BigEndian.AppendUint16(b, uint16(len(addr)))
 	b = append(b, addr...)
-	b = binary.BigEndian.AppendUint32(b, uint32(h.speaks.Least))
+	b = binary.BigEndian.AppendUint32(b, uint32(h.supported.Least))
 	finishSmall(b, at, kindHello)
 	return b
 }
@@ -117,12 +117,12 @@ func parseHello(h frameHeader, body []byte) (hello, error) {
 	if n > len(body)-helloFixed {
 		return hello{}, fmt.Errorf("hello: address of %d bytes, %d left: %w", n, len(body)-helloFixed, ErrFrame)
 	}
-	speaks := clusterversion.Range{Greatest: clusterversion.Version(u32(body[16:]))}
+	supported := clusterversion.Range{Greatest: clusterversion.Version(u32(body[16:]))}
 	if more := body[helloFixed+n:]; len(more) >= 4 {
-		speaks.Least = clusterversion.Version(u32(more))
+		supported.Least = clusterversion.Version(u32(more))
 	}
 	return hello{
-		protoMin: u32(body[8:]), protoMax: u32(body[12:]), speaks: speaks, active: clusterversion.Version(u32(body[20:])),
+		protoMin: u32(body[8:]), protoMax: u32(body[12:]), supported: supported, active: clusterversion.Version(u32(body[20:])),
 		cluster: base.ClusterID(body[24:40]), store: base.StoreID(u64(body[40:])), dest: base.StoreID(u64(body[48:])),
 		incarnation: u64(body[56:]), process: u64(body[64:]), addr: string(body[helloFixed : helloFixed+n]),
 	}, nil

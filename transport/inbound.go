@@ -163,18 +163,18 @@ func (t *Transport) stepAll(in *inbound, ss grpc.ServerStream) error {
 		if h.kind == kindRefusal { // the dialler does not believe us: we are an old copy
 			return t.refusedInbound(in, h, frame.Bytes[headerSize:])
 		}
-		answer := h.kind == kindPing
-		if answer {
+		responds := h.kind == kindPing
+		if responds {
 			t.pinged(in, frame.Bytes[headerSize:])
 		}
 		if acked -= len(frame.Bytes); acked <= 0 {
-			acked, answer = ackBytes, true
+			acked, responds = ackBytes, true
 		}
 		live := true
 		if msgs, live, err = t.stepFrame(in, h, frame.Bytes, msgs); err != nil || !live {
 			return err
 		}
-		if answer {
+		if responds {
 			in.ponged.Store(true)
 			if err := in.pong(ss); err != nil {
 				return err

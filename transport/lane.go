@@ -66,16 +66,16 @@ type lane struct {
 
 	mu struct {
 		sync.Mutex
-		queue   []*outgoing
-		spare   []*outgoing // the sender's last batch, for its array
-		beats   *outgoing   // heartbeats of this window; control only
-		live    []byte      // the latest liveness body that has not left; control only
-		bytes   int         // queued and being sent
-		down    bool        // in back-off
-		wanted  bool        // something was dropped since the last attempt
-		stopped bool
-		up      *link
-		lost    map[group]struct{} // reported lost, and no append accepted on a live link since
+		queue      []*outgoing
+		spare      []*outgoing // the sender's last batch, for its array
+		heartbeats *outgoing   // heartbeats of this window; control only
+		live       []byte      // the latest liveness body that has not left; control only
+		bytes      int         // queued and being sent
+		down       bool        // in back-off
+		wanted     bool        // something was dropped since the last attempt
+		stopped    bool
+		up         *link
+		lost       map[group]struct{} // reported lost, and no append accepted on a live link since
 
 		endedAt   time.Time // of the last link; zero if its process has been reached again
 		endedWith uint64    // that process
@@ -118,10 +118,10 @@ func (l *lane) send(msgs []raftwire.RaftMessage) {
 
 // addLocked queues one message and reports whether the sender should look at once.
 func (l *lane) addLocked(m *raftwire.RaftMessage) bool {
-	beat := isBeat(&m.Msg)
+	heartbeat := isHeartbeat(&m.Msg)
 	size := recordSize(m) + dataSize(m)
-	if beat {
-		size = beatLen(m)
+	if heartbeat {
+		size = heartbeatLen(m)
 	}
 	switch {
 	case l.mu.stopped:
@@ -135,12 +135,12 @@ func (l *lane) addLocked(m *raftwire.RaftMessage) bool {
 		l.dropLocked(m, dropFull)
 		return true
 	}
-	if beat {
-		if l.mu.beats == nil {
-			l.mu.beats = newOutgoing(kindHeartbeats)
-			ctxutil.Poke(l.t.beats)
+	if heartbeat {
+		if l.mu.heartbeats == nil {
+			l.mu.heartbeats = newOutgoing(kindHeartbeats)
+			ctxutil.Poke(l.t.heartbeats)
 		}
-		l.mu.beats.add(m)
+		l.mu.heartbeats.add(m)
 		l.mu.bytes += size
 		return false
 	}
@@ -218,11 +218,11 @@ func (l *lane) lostLocked(g group) {
 	l.t.reports.add(g)
 }
 
-// flushBeats queues the heartbeats of the window as one frame.
-func (l *lane) flushBeats() {
+// flushHeartbeats queues the heartbeats of the window as one frame.
+func (l *lane) flushHeartbeats() {
 	l.mu.Lock()
-	f := l.mu.beats
-	l.mu.beats = nil
+	f := l.mu.heartbeats
+	l.mu.heartbeats = nil
 	if f != nil {
 		l.mu.queue = append(l.mu.queue, f)
 	}
@@ -402,9 +402,9 @@ func (l *lane) pause(ctx context.Context, failures int) bool {
 	l.mu.down = true
 	frames := l.mu.queue
 	l.mu.queue = nil
-	if l.mu.beats != nil {
-		frames = append(frames, l.mu.beats)
-		l.mu.beats = nil
+	if l.mu.heartbeats != nil {
+		frames = append(frames, l.mu.heartbeats)
+		l.mu.heartbeats = nil
 	}
 	l.mu.Unlock()
 	l.discard(frames, dropDown)
@@ -529,10 +529,10 @@ func (l *lane) stop() {
 	l.mu.Lock()
 	l.mu.stopped = true
 	frames := l.mu.queue
-	if l.mu.beats != nil {
-		frames = append(frames, l.mu.beats)
+	if l.mu.heartbeats != nil {
+		frames = append(frames, l.mu.heartbeats)
 	}
-	l.mu.queue, l.mu.beats, l.mu.live = nil, nil, nil
+	l.mu.queue, l.mu.heartbeats, l.mu.live = nil, nil, nil
 	n := 0
 	for _, f := range frames {
 		n += f.size() - headerSize
@@ -573,8 +573,8 @@ func (f *outgoing) size() int { return len(*f.head) + f.bytes }
 func (f *outgoing) add(m *raftwire.RaftMessage) {
 	f.count++
 	if f.kind == kindHeartbeats {
-		rpc.Buffers.Grow(f.head, beatLen(m))
-		*f.head = appendBeat(*f.head, m)
+		rpc.Buffers.Grow(f.head, heartbeatLen(m))
+		*f.head = appendHeartbeat(*f.head, m)
 		return
 	}
 	rpc.Buffers.Grow(f.head, recordSize(m))

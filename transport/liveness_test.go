@@ -71,7 +71,7 @@ func TestLivenessComesWithTheIncarnationOfTheHandshake(t *testing.T) {
 func TestLivenessLeavesAtOnceAndDoesNotWaitForTheHeartbeatTick(t *testing.T) {
 	b := newBook()
 	one, two := start(t, b, 1, "", func(c *Config) { c.HeartbeatWindow = time.Hour }), start(t, b, 2, "", nil)
-	one.tr.Send(2, []raftwire.RaftMessage{beatMsg(1)})
+	one.tr.Send(2, []raftwire.RaftMessage{heartbeatMsg(1)})
 	one.tr.SendLiveness(2, []byte("now"))
 	two.rec.until(t, "the body", func() bool { return len(two.rec.live) > 0 })
 	if len(two.rec.stepped()) != 0 {
@@ -182,7 +182,7 @@ func TestHeartbeatsWakeTheTransportOnlyIfThereAreAny(t *testing.T) {
 		tr := New(Config{HeartbeatWindow: 100 * time.Millisecond})
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
-		wg.Go(func() { tr.beatLoop(ctx) })
+		wg.Go(func() { tr.heartbeatLoop(ctx) })
 		l := newLane(tr, 2, controlLane, 1<<20)
 		time.Sleep(time.Hour)
 		synctest.Wait()
@@ -190,13 +190,13 @@ func TestHeartbeatsWakeTheTransportOnlyIfThereAreAny(t *testing.T) {
 			t.Errorf("%d looks in an hour without heartbeats", n)
 		}
 		for round := uint64(1); round <= 2; round++ {
-			l.send([]raftwire.RaftMessage{beatMsg(1), beatMsg(2)})
+			l.send([]raftwire.RaftMessage{heartbeatMsg(1), heartbeatMsg(2)})
 			time.Sleep(100 * time.Millisecond)
 			synctest.Wait()
 			if n := tr.flushes.Load(); n != round {
 				t.Errorf("%d flushes within an interval of the heartbeats of round %d", n, round)
 			}
-			l.flushBeats() // of a lane that is no peer's
+			l.flushHeartbeats() // of a lane that is no peer's
 			l.take()
 		}
 		cancel()

@@ -22,13 +22,13 @@ const (
 
 // ping returns a ping for a lane.
 func (t *Transport) ping(lane laneKind, to base.StoreID) mem.BufferSlice {
-	var count, life uint64
+	var count, incarnation uint64
 	if t.cfg.Tally != nil {
-		count, life = t.cfg.Tally()
+		count, incarnation = t.cfg.Tally()
 	}
 	tail := t.gauges.tail(lane, to, silentPings*t.cfg.PingInterval)
 	b := binary.BigEndian.AppendUint64(make([]byte, headerSize, headerSize+pingFixed+len(tail)), count)
-	b = binary.BigEndian.AppendUint64(b, life)
+	b = binary.BigEndian.AppendUint64(b, incarnation)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.gauges.now().Microseconds()))
 	b = append(b, tail...)
 	finishSmall(b, 0, kindPing)

@@ -59,9 +59,9 @@ type Config struct {
 	// Gate is the cluster's version as this store knows it, Speaks the range of this binary (default: all it knows): a store that does not speak the
 	// version is refused. Heard is called, from a goroutine of the transport, when a peer knows of a higher one; it must not
 	// block. nil Gate: versions are not looked at.
-	Gate   *clusterversion.Gate
-	Speaks clusterversion.Range
-	Heard  func(clusterversion.Version)
+	Gate      *clusterversion.Gate
+	Supported clusterversion.Range
+	Heard     func(clusterversion.Version)
 
 	// HeartbeatWindow is how long a heartbeat, or the answer to one, waits for others to be sent in one frame; default 10 ms,
 	// a tenth of the raft tick. A follower that lacks something gets it only once it has answered one.
@@ -83,8 +83,8 @@ type Config struct {
 
 	// Tally returns how much the store has promised, and in which life, for the pings that tell others; Told takes what they tell. Neither may
 	// block. nil: nothing is told, or nobody listens.
-	Tally func() (count, life uint64)
-	Told  func(store base.StoreID, count, life uint64)
+	Tally func() (count, incarnation uint64)
+	Told  func(store base.StoreID, count, incarnation uint64)
 
 	Logger      *slog.Logger          // nil: discarded
 	Registerer  prometheus.Registerer // nil: no metrics
@@ -107,23 +107,23 @@ func (c Config) withDefaults() Config {
 	if c.PingInterval <= 0 {
 		c.PingInterval = time.Second
 	}
-	c.Speaks = cmp.Or(c.Speaks, clusterversion.Own)
+	c.Supported = cmp.Or(c.Supported, clusterversion.Own)
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 
 // Transport is one store's end of the network.
 type Transport struct {
-	cfg      Config
-	log      *slog.Logger
-	metrics  *metrics
-	process  uint64 // random: tells this process from a copy of its data directory
-	dial     []grpc.DialOption
-	registry registry
-	reports  reports
-	gauges   gauges
-	beats    chan struct{} // capacity 1: a lane has heartbeats to send
-	flushes  atomic.Uint64 // of beatLoop
+	cfg        Config
+	log        *slog.Logger
+	metrics    *metrics
+	process    uint64 // random: tells this process from a copy of its data directory
+	dial       []grpc.DialOption
+	registry   registry
+	reports    reports
+	gauges     gauges
+	heartbeats chan struct{} // capacity 1: a lane has heartbeats to send
+	flushes    atomic.Uint64 // of heartbeatLoop
 
 	mu struct {
 		sync.RWMutex
@@ -143,9 +143,9 @@ func New(cfg Config) *Transport {
 	cfg = cfg.withDefaults()
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, metrics: newMetrics(cfg.Registerer), process: rand.Uint64(),
-		dial:    slices.Concat(rpc.DialOptions(), []grpc.DialOption{rpc.Keepalive(linkPing)}, cfg.DialOptions),
-		reports: reports{wake: make(chan struct{}, 1)},
-		beats:   make(chan struct{}, 1),
+		dial:       slices.Concat(rpc.DialOptions(), []grpc.DialOption{rpc.Keepalive(linkPing)}, cfg.DialOptions),
+		reports:    reports{wake: make(chan struct{}, 1)},
+		heartbeats: make(chan struct{}, 1),
 	}
 	t.gauges.born, t.gauges.mu.from = time.Now(), make(map[base.StoreID]*gauge)
 	t.registry.mu.stores = make(map[base.StoreID]*identity)
@@ -255,7 +255,7 @@ func (t *Transport) Run(ctx context.Context) error {
 
 	var reporter sync.WaitGroup
 	reporter.Go(func() { t.reports.run(ctx, t.cfg.Handler, t.metrics.unreach) })
-	t.beatLoop(ctx)
+	t.heartbeatLoop(ctx)
 	t.mu.Lock()
 	t.mu.stopped, t.mu.running = true, nil
 	t.mu.Unlock()
@@ -265,20 +265,20 @@ func (t *Transport) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// beatLoop sends the heartbeats that are made within a window of the first one. Where none are made it sleeps.
-func (t *Transport) beatLoop(ctx context.Context) {
-	for ctxutil.Await(ctx, t.beats) && ctxutil.Sleep(ctx, t.cfg.HeartbeatWindow) {
+// heartbeatLoop sends the heartbeats that are made within a window of the first one. Where none are made it sleeps.
+func (t *Transport) heartbeatLoop(ctx context.Context) {
+	for ctxutil.Await(ctx, t.heartbeats) && ctxutil.Sleep(ctx, t.cfg.HeartbeatWindow) {
 		t.flushes.Add(1)
-		t.flushBeats()
+		t.flushHeartbeats()
 	}
 }
 
-// flushBeats sends the heartbeats that have gathered since the last call: one frame per peer.
-func (t *Transport) flushBeats() {
+// flushHeartbeats sends the heartbeats that have gathered since the last call: one frame per peer.
+func (t *Transport) flushHeartbeats() {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for _, p := range t.mu.peers {
-		p[controlLane].flushBeats()
+		p[controlLane].flushHeartbeats()
 	}
 }
 

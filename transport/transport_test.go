@@ -137,7 +137,7 @@ func TestLostAppendIsReportedOncePerLoss(t *testing.T) {
 	two = start(t, b, 2, two.addr, func(c *Config) { c.Incarnation = 2 })
 	sendUntil(t, one, two, appendMsg(5, 1000, nil))
 	two.stop()
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(waitTimeout)
 	for {
 		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(5, 1001, nil)})
 		one.rec.mu.Lock()
@@ -173,14 +173,14 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 	for tick := 1; tick <= 2; tick++ {
 		sent := frames()
 		for g := range base.ShardID(1000) {
-			m := beatMsg(g)
+			m := heartbeatMsg(g)
 			if g%2 == 1 {
 				m.Msg.Type, m.Msg.Commit = raftpb.MsgHeartbeatResp, 0
 			}
 			one.tr.Send(2, []raftwire.RaftMessage{m})
 			one.tr.Send(3, []raftwire.RaftMessage{m})
 		}
-		one.tr.flushBeats()
+		one.tr.flushHeartbeats()
 		for _, s := range []*store{two, three} {
 			s.rec.until(t, "all heartbeats", func() bool {
 				n := 0
@@ -197,7 +197,7 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 		}
 	}
 	// One that carries a read index does not wait for the tick.
-	m := beatMsg(4)
+	m := heartbeatMsg(4)
 	m.Msg.Context = []byte("read 1")
 	one.tr.Send(2, []raftwire.RaftMessage{m})
 	two.rec.until(t, "the heartbeat with context", func() bool {

@@ -40,7 +40,7 @@ func TestTheHelloOfTheFirstReleaseIsReadAsItsVersion(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := parseHello(h, b[headerSize:])
-	want := hello{protoMin: 1, protoMax: 2, speaks: clusterversion.Range{Greatest: 3}, cluster: base.ClusterID{1, 2, 15: 16},
+	want := hello{protoMin: 1, protoMax: 2, supported: clusterversion.Range{Greatest: 3}, cluster: base.ClusterID{1, 2, 15: 16},
 		store: 4, dest: 5, incarnation: 6, process: 7, addr: "host:1234"}
 	if err != nil || got != want {
 		t.Errorf("%+v, %v", got, err)
@@ -61,9 +61,9 @@ func TestNeighbouringProtocolsTalk(t *testing.T) {
 	}
 }
 
-func TestAStoreThatDoesNotSpeakTheClustersVersionIsRefused(t *testing.T) {
-	at := func(speaks clusterversion.Range, active clusterversion.Version) func(*Config) {
-		return func(c *Config) { c.Speaks, c.Gate = speaks, clusterversion.NewGate(active) }
+func TestAStoreThatDoesNotSupportTheClustersVersionIsRefused(t *testing.T) {
+	at := func(supported clusterversion.Range, active clusterversion.Version) func(*Config) {
+		return func(c *Config) { c.Supported, c.Gate = supported, clusterversion.NewGate(active) }
 	}
 	b := newBook()
 	two := start(t, b, 2, "", at(clusterversion.Own, v8))
@@ -88,7 +88,7 @@ func TestAStoreBelowTheOldestVersionIsRefusedThoughItsBinarySupportsThat(t *test
 	b := newBook()
 	two := start(t, b, 2, "", func(c *Config) { c.Gate = clusterversion.NewGate(clusterversion.Oldest) })
 	old := start(t, b, 1, "", func(c *Config) {
-		c.Speaks, c.Gate = clusterversion.Range{Least: 1, Greatest: clusterversion.Oldest}, clusterversion.NewGate(clusterversion.Oldest-1)
+		c.Supported, c.Gate = clusterversion.Range{Least: 1, Greatest: clusterversion.Oldest}, clusterversion.NewGate(clusterversion.Oldest-1)
 	})
 	if ref := two.tr.vet(old.tr.greeting(2)); ref == nil || ref.reason != RefusedVersion || !strings.Contains(ref.text, "stop all nodes") {
 		t.Errorf("refused with %+v", ref)
@@ -100,9 +100,9 @@ func TestAPeerTellsOfTheClustersVersion(t *testing.T) {
 	b, both := newBook(), clusterversion.Range{Least: now, Greatest: next}
 	heard := make(chan clusterversion.Version, 10)
 	one := start(t, b, 1, "", func(c *Config) {
-		c.Speaks, c.Gate, c.Heard = both, clusterversion.NewGate(now), func(v clusterversion.Version) { heard <- v }
+		c.Supported, c.Gate, c.Heard = both, clusterversion.NewGate(now), func(v clusterversion.Version) { heard <- v }
 	})
-	two := start(t, b, 2, "", func(c *Config) { c.Speaks, c.Gate = both, clusterversion.NewGate(next) })
+	two := start(t, b, 2, "", func(c *Config) { c.Supported, c.Gate = both, clusterversion.NewGate(next) })
 	sendUntil(t, one, two, voteMsg(1))
 	if v := <-heard; v != next {
 		t.Errorf("heard of %s", v)

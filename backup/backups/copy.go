@@ -27,8 +27,8 @@ const (
 	maxViews = 10
 	// silenceLimit is how long a node that writes a shard may say nothing.
 	silenceLimit = 15 * time.Second
-	// storageTries is how often in a row a node may fail to write before the others take over its shards.
-	storageTries = 3
+	// storageAttempts is how often in a row a node may fail to write before the others take over its shards.
+	storageAttempts = 3
 	// checkpointEvery is the least time between two checkpoints.
 	checkpointEvery = 2 * time.Second
 )
@@ -210,7 +210,7 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 			}
 		}
 	}
-	isFree := func(node uint64) bool { return !busy[node] && failures[node] < storageTries && ctx.Err() == nil }
+	isFree := func(node uint64) bool { return !busy[node] && failures[node] < storageAttempts && ctx.Err() == nil }
 	start := func(t *task, node uint64) {
 		busy[node], t.taken = true, true
 		go func() {
@@ -250,11 +250,11 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 		}
 		failure = longjob.AtNode(base.StoreID(r.node), r.err)
 		if failures[r.node]++; status.Code(failure) != codes.Unknown { // the node or its copy is gone
-			failures[r.node] = storageTries
+			failures[r.node] = storageAttempts
 		}
 		if isFinal(failure) && !c.isBase() {
 			cancel(failure)
-		} else if ctx.Err() == nil && failures[r.node] == storageTries {
+		} else if ctx.Err() == nil && failures[r.node] == storageAttempts {
 			c.log.Warn("a node could not back up a shard", "shard", base.ShardID(r.shard.ID).String(), "err", longjob.Text(failure))
 		}
 		startNext(r.node)

@@ -22,14 +22,14 @@ func (j *job) startHeartbeats(ctx context.Context) (stop func()) {
 		return func() {}
 	}
 	last, _ := backup.WriteHeartbeat(ctx, st, j.claimed.Id, j.s.time.read().Now)
-	stopBeating := longjob.Every(ctx, heartbeatInterval, func(context.Context) { // a cancelled upload might arrive later
+	stopHeartbeats := longjob.Every(ctx, heartbeatInterval, func(context.Context) { // a cancelled upload might arrive later
 		if next, err := backup.WriteHeartbeat(ctx, st, j.claimed.Id, j.s.time.read().Now); err == nil {
 			_ = st.Delete(ctx, last)
 			last = next
 		}
 	})
 	return func() {
-		stopBeating()
+		stopHeartbeats()
 		_ = st.Delete(ctx, last)
 		_ = st.Close()
 	}

@@ -28,10 +28,10 @@ import (
 
 const (
 	reportEvery = time.Second
-	// A step is given up after maxTries failures without a shard done in between. The pauses add up to about ten minutes.
-	maxTries   = 28
-	firstPause = 200 * time.Millisecond
-	lastPause  = 30 * time.Second
+	// A step is given up after maxAttempts failures without a shard done in between. The pauses add up to about ten minutes.
+	maxAttempts = 28
+	firstPause  = 200 * time.Millisecond
+	lastPause   = 30 * time.Second
 )
 
 var errReplaced = errors.New("another node coordinates the job")
@@ -44,8 +44,8 @@ type job struct {
 
 	*longjob.Progress[*pb.BackupProgress]
 	// These are guarded by Progress.
-	trouble string
-	tries   int
+	trouble  string
+	attempts int
 }
 
 func newJob(s *Service, claimed *pb.BackupJob) *job {
@@ -53,14 +53,14 @@ func newJob(s *Service, claimed *pb.BackupJob) *job {
 }
 
 // tried notes a failure, or with nil that the job has come further. It returns the number of failures in a row.
-func (j *job) tried(err error) (tries int) {
+func (j *job) tried(err error) (attempts int) {
 	j.Update(func(*pb.BackupProgress) {
 		if err != nil {
-			tries = j.tries + 1
+			attempts = j.attempts + 1
 		}
-		j.trouble, j.tries = errorText(err), tries
+		j.trouble, j.attempts = errorText(err), attempts
 	})
-	return tries
+	return attempts
 }
 
 // record writes the progress and what change does to the catalog, if the job is still this run's.
@@ -164,7 +164,7 @@ func (j *job) retry(ctx context.Context, step func(context.Context, backup.Stora
 	return longjob.Retry{Pauses: pauses, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
 		f.Count = j.tried(f.Err)
 		j.log.Warn("backup job is delayed", "tries", f.Count, "err", longjob.Text(f.Err))
-		return f.Count == maxTries
+		return f.Count == maxAttempts
 	}}.Do(ctx, func() error {
 		return j.withStorage(func(st backup.Storage) error { return step(ctx, st) })
 	})

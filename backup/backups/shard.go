@@ -100,12 +100,12 @@ func (s *Service) backUpShard(ctx context.Context, req *pb.BackUpShardRequest, s
 
 // shardWriter writes one shard of a view, or one run of shards.
 type shardWriter struct {
-	s       *Service
-	req     *pb.BackUpShardRequest
-	shard   backup.Shard
-	limit   *rate.Limiter // nil: none
-	stretch struct{ bytes, rows int }
-	rested  time.Duration // when the stretch began
+	s         *Service
+	req       *pb.BackUpShardRequest
+	shard     backup.Shard
+	limit     *rate.Limiter // nil: none
+	stretch   struct{ bytes, rows int }
+	resumedAt time.Duration // when the stretch began
 
 	read, written atomic.Uint64 // bytes that are not reported yet
 }
@@ -133,7 +133,7 @@ func (w *shardWriter) write(ctx context.Context) error {
 		return err
 	}
 	defer w.s.writing.Release(1)
-	w.rested = w.s.cfg.Clock.Boot()
+	w.resumedAt = w.s.cfg.Clock.Boot()
 	changed, err := w.changes(ctx)
 	if err != nil {
 		return err
@@ -156,7 +156,7 @@ func (w *shardWriter) write(ctx context.Context) error {
 		files.Storage, files.ID, files.Stored = &files.behind, w.req.Id, func(o backup.Object) { w.written.Add(uint64(o.Size)) }
 		sh.Files, err = files.WriteChanged(ctx, sh.Span, w.source(ctx), sh.Files, changed)
 		if err == nil {
-			err = w.rest(ctx)
+			err = w.pause(ctx)
 		}
 		if err = cmp.Or(err, files.behind.Flush()); err == nil { // a failed upload may still read the buffer
 			w.s.writers.Put(files)
@@ -185,16 +185,16 @@ func (w *shardWriter) count(ctx context.Context, bytes, rows int) error {
 	if s.bytes, s.rows = s.bytes+bytes, s.rows+rows; s.bytes < stretchBytes && s.rows < stretchRows {
 		return nil
 	}
-	return w.rest(ctx)
+	return w.pause(ctx)
 }
 
-// rest ends a stretch, and lets others run.
-func (w *shardWriter) rest(ctx context.Context) error {
+// pause ends a stretch, and lets others run.
+func (w *shardWriter) pause(ctx context.Context) error {
 	size := w.stretch.bytes
 	w.stretch.bytes, w.stretch.rows = 0, 0
 	w.read.Add(uint64(size))
 	if yield := w.s.cfg.Yield; yield != nil {
-		yield(ctx, w.s.cfg.Clock.Boot()-w.rested)
+		yield(ctx, w.s.cfg.Clock.Boot()-w.resumedAt)
 	}
 	runtime.Gosched()
 	for ; w.limit != nil && size > 0; size -= burstBytes {
@@ -202,6 +202,6 @@ func (w *shardWriter) rest(ctx context.Context) error {
 			return err
 		}
 	}
-	w.rested = w.s.cfg.Clock.Boot()
+	w.resumedAt = w.s.cfg.Clock.Boot()
 	return ctx.Err()
 }

@@ -116,7 +116,7 @@ func (s *Service) shipChanges(ctx context.Context, req *pb.ShipChangesRequest, s
 			return err
 		}
 		for i := range writes {
-			writes[i].Stamp = writes[i].Version // the encoding needs one
+			writes[i].Timestamp = writes[i].Version // the encoding needs one
 			overlay = writes[i].Append(overlay)
 		}
 	}
@@ -208,7 +208,7 @@ type shipper struct {
 	out   backup.ChangeWriter
 	bytes int // added so far
 
-	rested time.Duration // the end of the last pause
+	resumedAt time.Duration // the end of the last pause
 
 	pieces []shippedPiece // in key order
 	behind int            // how many of them have not reached their goals
@@ -253,11 +253,11 @@ func (w *shipper) hasDoneEnough() bool {
 func (w *shipper) pace() {
 	cfg := &w.s.cfg
 	now := cfg.Clock.Boot()
-	if worked := now - max(w.rested, w.began); worked >= time.Millisecond {
+	if worked := now - max(w.resumedAt, w.began); worked >= time.Millisecond {
 		left := time.Duration(w.s.polledAt.Load()) + cfg.ArchiveInterval/2 - now
 		ctxutil.Sleep(w.ctx, min(cfg.Governor.Pause(governor.Archive, worked), left))
 		runtime.Gosched()
-		w.rested = cfg.Clock.Boot()
+		w.resumedAt = cfg.Clock.Boot()
 	}
 }
 
@@ -361,7 +361,7 @@ func (w *shipper) image(asked []*pb.ArchivePiece) (advanced []*pb.ArchivePiece, 
 			})
 			if err != nil {
 				return nil, status.Error(codes.Unavailable, err.Error())
-			} else if page.Stamp < p.Goal {
+			} else if page.Timestamp < p.Goal {
 				return nil, status.Error(codes.Unavailable, "the node's replica is behind the cut")
 			}
 			end := backup.Bound(page.End)
@@ -369,7 +369,7 @@ func (w *shipper) image(asked []*pb.ArchivePiece) (advanced []*pb.ArchivePiece, 
 				return nil, err
 			}
 			w.s.metrics.imaged.Add(float64(len(rows)))
-			advanced, start = append(advanced, &pb.ArchivePiece{Start: start, End: end, At: page.Stamp}), end
+			advanced, start = append(advanced, &pb.ArchivePiece{Start: start, End: end, At: page.Timestamp}), end
 			if yield := w.s.cfg.Yield; yield != nil { // an image is a backup
 				yield(w.ctx, w.s.cfg.Clock.Boot()-began)
 			}

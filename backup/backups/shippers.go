@@ -84,7 +84,7 @@ func (s *shippers) change(node base.StoreID, f func(*shipperState)) {
 	}
 }
 
-func (s *shippers) snapshot() map[base.StoreID]shipperState {
+func (s *shippers) copyStates() map[base.StoreID]shipperState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return maps.Clone(s.mu.nodes)
@@ -108,7 +108,7 @@ func (s *shippers) note(node base.StoreID, err error, now time.Duration) {
 // avoided returns the nodes that have failed.
 func (s *shippers) avoided() map[base.StoreID]bool {
 	nodes := make(map[base.StoreID]bool)
-	for node, state := range s.snapshot() {
+	for node, state := range s.copyStates() {
 		if state.failure != "" {
 			nodes[node] = true
 		}
@@ -118,7 +118,7 @@ func (s *shippers) avoided() map[base.StoreID]bool {
 
 func (s *shippers) keys() nodeKeys {
 	keys := make(nodeKeys)
-	for node, state := range s.snapshot() {
+	for node, state := range s.copyStates() {
 		if state.keys != nil {
 			keys[node] = state.keys.KeyIds
 		}
@@ -143,7 +143,7 @@ func (s *shippers) describe() (lines []string) {
 	if err := s.keys().check(); err != nil {
 		lines = append(lines, errorText(err))
 	}
-	states := s.snapshot()
+	states := s.copyStates()
 	for _, node := range slices.Sorted(maps.Keys(states)) {
 		if why := cmp.Or(states[node].keyError, states[node].failure); why != "" {
 			lines = append(lines, fmt.Sprintf("%s cannot write to the archive: %s", node, why))
@@ -176,7 +176,7 @@ func (s *Service) runProbes(ctx context.Context) {
 
 func (s *Service) probeAvoided(ctx context.Context, a *pb.ArchiveState) {
 	var due []base.StoreID
-	for node, state := range s.shippers.snapshot() {
+	for node, state := range s.shippers.copyStates() {
 		pauses := ctxutil.Backoff{First: probeInterval, Most: maxProbePause}
 		if state.failure != "" && s.cfg.Clock.Boot()-state.failedAt >= pauses.At(state.relapses) {
 			due = append(due, node)

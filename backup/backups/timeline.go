@@ -29,8 +29,8 @@ const (
 	// querySlack, added to two intervals, is how long an original has to respond.
 	querySlack       = 2 * time.Second
 	maxPastTimelines = 16
-	// endTries is how often the end of a timeline is brought to its destination, which may be gone for good.
-	endTries = 60
+	// endAttempts is how often the end of a timeline is brought to its destination, which may be gone for good.
+	endAttempts = 60
 	// reasonRecovered is stored in the catalog, where it identifies the timelines that a recovery has ended.
 	reasonRecovered = "the cluster was recovered from lost quorums"
 )
@@ -88,7 +88,7 @@ func (s *Service) clusterCreated(ctx context.Context) (time.Time, error) {
 func (c catalog) leaveTimeline(last uint64, reason string, forked bool) {
 	if a := c.Archive; last > 0 {
 		c.PastTimelines = append(c.PastTimelines[max(0, len(c.PastTimelines)+1-maxPastTimelines):], &pb.PastTimeline{
-			Timeline: a.Timeline, Url: a.Target.Url, Round: last, Reason: reason, Forked: forked, TriesLeft: endTries,
+			Timeline: a.Timeline, Url: a.Target.Url, Round: last, Reason: reason, Forked: forked, TriesLeft: endAttempts,
 		})
 	}
 }

@@ -178,8 +178,8 @@ func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
 			untracked++
 		}
 		// Open batches that count are not written yet. Those of the earlier view are by now, or still count.
-		for _, part := range vs.Parts {
-			if s, ok := span.Within(part.Start, part.End); ok {
+		for _, participant := range vs.Parts {
+			if s, ok := span.Within(participant.Start, participant.End); ok {
 				written = append(written, s)
 			}
 		}

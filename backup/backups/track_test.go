@@ -18,9 +18,9 @@ import (
 type openBatch struct{ Views }
 
 func (openBatch) Plan(context.Context, string) (*pb.ViewPlan, error) {
-	part := &pb.CountedPart{Start: base.UserKey([]byte("m")), End: base.UserKey([]byte("p"))}
+	participant := &pb.CountedPart{Start: base.UserKey([]byte("m")), End: base.UserKey([]byte("p"))}
 	return &pb.ViewPlan{Shards: []*pb.ViewShard{
-		{ShardId: 2, Start: base.UserStart(), End: base.UserEnd(), Nodes: []uint64{0}, Parts: []*pb.CountedPart{part}},
+		{ShardId: 2, Start: base.UserStart(), End: base.UserEnd(), Nodes: []uint64{0}, Parts: []*pb.CountedPart{participant}},
 	}}, nil
 }
 

@@ -189,11 +189,11 @@ type lastWrite struct {
 	node    uint32
 }
 
-func (l *lastWrite) note(a *wire.Answer) {
+func (l *lastWrite) note(resp *wire.Response) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if a.Arg > l.version {
-		l.version, l.node = a.Arg, a.Node
+	if resp.Arg > l.version {
+		l.version, l.node = resp.Arg, resp.Node
 	}
 }
 
@@ -228,15 +228,15 @@ func (s *Service) write(ctx context.Context, epoch uint64, replay wire.Replay, s
 			}
 		}
 		call, cancel := context.WithTimeout(ctx, callTimeout)
-		a, err := s.cfg.Router.Do(call, wire.Op{Code: wire.OpReplay, Key: start, Value: value, Arg: epoch})
+		resp, err := s.cfg.Router.Do(call, wire.Op{Code: wire.OpReplay, Key: start, Value: value, Arg: epoch})
 		cancel()
 		if err != nil {
 			return err
-		} else if a.Code != wire.OK {
-			return errHigherEpoch(a.Arg)
+		} else if resp.Code != wire.OK {
+			return errHigherEpoch(resp.Arg)
 		}
-		last.note(&a)
-		start = a.Payload
+		last.note(&resp)
+		start = resp.Payload
 	}
 	return nil
 }

@@ -109,7 +109,7 @@ func (s *Service) localStandby(leads func() bool) *pb.ReplayState {
 func retryBriefly(ctx context.Context, step func() error) error {
 	pauses := ctxutil.Backoff{First: 100 * time.Millisecond, Most: time.Second}
 	return longjob.Retry{Pauses: pauses, Final: isFinal, GiveUp: func(f *longjob.Failure) bool {
-		return f.Count == standbyTries || status.Code(f.Err) == codes.DeadlineExceeded
+		return f.Count == standbyAttempts || status.Code(f.Err) == codes.DeadlineExceeded
 	}}.Do(ctx, step)
 }
 

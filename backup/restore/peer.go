@@ -56,7 +56,7 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	})
 	s.stagedBytes.Add(float64(resp.Bytes))
 	if err == nil {
-		resp.Stamp, err = s.stampOf(id)
+		resp.Stamp, err = s.timestampOf(id)
 	}
 	if err != nil {
 		return nil, stepStatus(err)
@@ -64,10 +64,10 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	return resp, nil
 }
 
-// stampOf returns the highest version that the local replica of a shard has applied.
-func (s *Service) stampOf(id base.ShardID) (uint64, error) {
+// timestampOf returns the highest version that the local replica of a shard has applied.
+func (s *Service) timestampOf(id base.ShardID) (uint64, error) {
 	st, err := s.cfg.Store.AppliedState(id)
-	return st.Stamp, err
+	return st.Timestamp, err
 }
 
 // awaitReplica returns the stamp of a shard, whose split this store may be about to apply.
@@ -75,9 +75,9 @@ func (s *Service) awaitReplica(ctx context.Context, id base.ShardID) (uint64, er
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	for ; ; ctxutil.Sleep(ctx, 10*time.Millisecond) {
-		stamp, err := s.stampOf(id)
+		timestamp, err := s.timestampOf(id)
 		if _, absent := errors.AsType[*shard.NotFoundError](err); !absent || ctx.Err() != nil {
-			return stamp, err
+			return timestamp, err
 		}
 	}
 }
@@ -160,8 +160,8 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 	set := shard.TablesOf(base.ShardID(req.ShardId), &cmd)
 	leader, _, _ := s.cfg.Store.Leader(set.Shard)
 	overtaken := func() bool {
-		stamp, _ := s.stampOf(set.Shard)
-		return stamp >= cmd.Version
+		timestamp, _ := s.timestampOf(set.Shard)
+		return timestamp >= cmd.Version
 	}
 	if leader == s.cfg.Node && cmd.Rows > 0 && !overtaken() && !s.cfg.Engine.HasTables(set) {
 		if err := s.copyTables(ctx, missingTables{set, base.StoreID(req.Holder)}); err != nil {

@@ -95,8 +95,8 @@ func (p *piece) ownShard(ctx context.Context, key []byte) (*base.Descriptor, err
 // nextVersion returns a stamp in the upper half of a millisecond. Writes count up from the start of one, so the version tells
 // the rows of this try from all others.
 func (p *piece) nextVersion() uint64 {
-	const milli = wire.StampSecond / 1000
-	last := max(p.above, wire.StampAt(p.cfg.Clock.Wall().Add(p.lead))) / milli
+	const milli = wire.TimestampSecond / 1000
+	last := max(p.above, wire.TimestampAt(p.cfg.Clock.Wall().Add(p.lead))) / milli
 	p.above = (last+1)*milli + milli/2 + rand.Uint64N(milli/2)
 	return p.above
 }
@@ -165,6 +165,6 @@ func (p *piece) commit(ctx context.Context, id base.ShardID, cmd *wire.Ingest) e
 	if err := p.checkClosed(ctx); err != nil {
 		return err
 	}
-	cmd.Now = wire.StampAt(p.cfg.Clock.Wall())
+	cmd.Now = wire.TimestampAt(p.cfg.Clock.Wall())
 	return p.ingest(ctx, id, cmd, p.holder)
 }

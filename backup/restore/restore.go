@@ -31,9 +31,9 @@ import (
 
 const (
 	recordTag = 't' // in the meta shard; package placement lists all tags
-	// patience is for how long a step is tried again after its first failure.
-	patience    = time.Minute
-	splitAtOnce = 64
+	// retryTimeout is for how long a step is tried again after its first failure.
+	retryTimeout = time.Minute
+	splitAtOnce  = 64
 	// workerRate is a rate that one piece at a time reaches.
 	workerRate = 32 << 20
 )
@@ -145,7 +145,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if err := j.readConfiguration(); err != nil {
 		return nil, err
 	}
-	if j.floor = max(m.MaxVersion, wire.StampAt(m.Moment)); j.floor > math.MaxInt64 {
+	if j.floor = max(m.MaxVersion, wire.TimestampAt(m.Moment)); j.floor > math.MaxInt64 {
 		return nil, status.Errorf(codes.DataLoss,
 			"backup %s has version %d, which is too high to assign newer versions to the restored rows", m.ID, j.floor)
 	}
@@ -388,7 +388,7 @@ func (j *job) retry(ctx context.Context, step func() error) error {
 			}
 			j.retries.Inc()
 			j.log.Info("a step of the restore has failed", "reason", longjob.Text(f.Err))
-			return f.Count > 4 && f.For > patience
+			return f.Count > 4 && f.For > retryTimeout
 		}}.Do(ctx, step)
 	}
 	switch {
@@ -465,7 +465,7 @@ func (j *job) presplit(ctx context.Context) error {
 	if len(j.pieces) <= 1 || j.Snapshot().ResumedRows > 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, retryTimeout+time.Duration(len(j.pieces))*time.Second)
 	defer cancel()
 	// The index of shards lags behind the splits. Scatter fails while it has no shard at the start of the target.
 	err := j.retry(ctx, func() error {

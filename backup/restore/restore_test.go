@@ -52,7 +52,7 @@ func start(t *testing.T, opts ...clienttest.Option) *fixture {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	t.Cleanup(cancel)
 	now := time.Now()
-	f := &fixture{T: t, ctx: ctx, dir: t.TempDir(), expiry: wire.StampAt(now.Add(time.Hour))}
+	f := &fixture{T: t, ctx: ctx, dir: t.TempDir(), expiry: wire.TimestampAt(now.Add(time.Hour))}
 	f.manifest = &backup.Manifest{ID: backup.NewID(now), Moment: now}
 	storage, err := backup.Open(location, backup.Access{Dir: f.dir})
 	f.must(err)
@@ -62,7 +62,7 @@ func start(t *testing.T, opts ...clienttest.Option) *fixture {
 		span := backup.Span{Start: bounds[s], End: bounds[s+1]}
 		files, err := w.Write(ctx, span, func(_ backup.Span, visit func(backup.Row) error) (err error) {
 			for i := s * 100; i < s*100+100 && err == nil; i++ {
-				err = visit(backup.Row{Key: keyOf(i), Value: keyOf(i), Version: wire.StampAt(now.Add(time.Minute)), Expiry: uint64(i%2) * f.expiry})
+				err = visit(backup.Row{Key: keyOf(i), Value: keyOf(i), Version: wire.TimestampAt(now.Add(time.Minute)), Expiry: uint64(i%2) * f.expiry})
 			}
 			return err
 		}, nil)
@@ -110,7 +110,7 @@ func (f *fixture) wantRows(prefix string, cut, from, to int) {
 	for row, err := range f.db.Prefix([]byte(prefix)).Scan(f.ctx, client.WithExpiry()) {
 		f.must(err)
 		if string(row.Key) != prefix+string(keyOf(i)[cut:]) || string(row.Value) != string(keyOf(i)) ||
-			uint64(row.Version) <= f.manifest.MaxVersion || wire.StampAt(row.Expires) != uint64(i%2)*f.expiry {
+			uint64(row.Version) <= f.manifest.MaxVersion || wire.TimestampAt(row.Expires) != uint64(i%2)*f.expiry {
 			f.Fatalf("row %d is %q: %+v", i, row.Key, row)
 		}
 		i++
@@ -219,7 +219,7 @@ func TestReplicasCopyTablesThatOnlyOneHas(t *testing.T) {
 
 func stageOnOne(t *testing.T, onLeader bool) {
 	f := start(t)
-	cmd := wire.Ingest{Version: wire.StampAt(time.Now().Add(10 * time.Minute)), Rows: rows, Span: wire.Span{Start: []byte{2}, End: []byte{3}}}
+	cmd := wire.Ingest{Version: wire.TimestampAt(time.Now().Add(10 * time.Minute)), Rows: rows, Span: wire.Span{Start: []byte{2}, End: []byte{3}}}
 	files, err := json.Marshal(f.manifest.Files())
 	f.must(err)
 	peer := func(n *clienttest.Node) pb.RestorePeerServiceClient {

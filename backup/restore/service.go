@@ -150,7 +150,7 @@ func (s *Service) Run(ctx context.Context) error {
 	var since map[engine.TableSet]time.Duration
 	for ctx.Err() == nil {
 		var again <-chan time.Time
-		if since = s.sweep(ctx, since); len(since) > 0 {
+		if since = s.dropAbandonedSets(ctx, since); len(since) > 0 {
 			again = time.After(time.Second)
 		}
 		select {
@@ -163,9 +163,9 @@ func (s *Service) Run(ctx context.Context) error {
 	return s.calls.Acquire(context.WithoutCancel(ctx), math.MaxInt64)
 }
 
-// sweep takes and returns since when each staged set is known. An abandoned one is not simply deleted, since its entry may be in
+// dropAbandonedSets takes and returns since when each staged set is known. An abandoned one is not simply deleted, since its entry may be in
 // a log (G3): the shard's stamp is raised, which makes it obsolete everywhere.
-func (s *Service) sweep(ctx context.Context, before map[engine.TableSet]time.Duration) map[engine.TableSet]time.Duration {
+func (s *Service) dropAbandonedSets(ctx context.Context, before map[engine.TableSet]time.Duration) map[engine.TableSet]time.Duration {
 	s.cfg.Store.DropObsoleteTables()
 	since, now := make(map[engine.TableSet]time.Duration), s.cfg.Clock.Boot()
 	for _, set := range s.cfg.Engine.StagedTables() {

@@ -49,8 +49,8 @@ const (
 	promoteDeadline = 5 * time.Minute
 	// forceWait is how long a forced promotion waits for a standby that is between two restore points.
 	forceWait = 10 * time.Second
-	// standbyTries is how often in a row a step may fail before the standby reports that, and gives up a promotion.
-	standbyTries = 5
+	// standbyAttempts is how often in a row a step may fail before the standby reports that, and gives up a promotion.
+	standbyAttempts = 5
 	// maxLag is the age of a standby's restore point from which it is reported. An idle source makes one each minute.
 	maxLag = 3 * time.Minute
 )
@@ -170,7 +170,7 @@ func (j *job) awaitStandby(ctx context.Context) error {
 	for fineAt := j.cfg.Clock.Boot(); ctx.Err() == nil; ctxutil.Sleep(ctx, followInterval/4) {
 		state, err := readStandby(ctx, j.cfg.Meta)
 		if err != nil {
-			if j.cfg.Clock.Boot()-fineAt > patience {
+			if j.cfg.Clock.Boot()-fineAt > retryTimeout {
 				return err
 			}
 			j.Update(func(p *pb.RestoreResponse) { p.Detail = longjob.Text(err) })
@@ -194,7 +194,7 @@ func (j *job) awaitStandby(ctx context.Context) error {
 			return errNotOwner
 		case state.Error == "":
 			fineAt = now
-		case now-fineAt > patience:
+		case now-fineAt > retryTimeout:
 			return status.Errorf(codes.FailedPrecondition, "the standby does not reach a restore point: %s. It keeps trying: "+
 				"see `shardctl backup status`, or give it up with `shardctl backup promote --force`", strings.TrimSuffix(state.Error, "."))
 		}

@@ -156,7 +156,7 @@ func TestFiguresOfFailover(t *testing.T) {
 			return r.GetNodeId() != s.GetLeader()
 		})]
 		w.take(t)
-		ctx, cancel := context.WithTimeout(t.Context(), harness.Patience)
+		ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 		if _, err := c.Admin.TransferLeader(ctx, s.GetShardId(), to.GetNodeId()); err != nil {
 			t.Logf("transfer of s%d: %v", s.GetShardId(), err)
 		} else {
@@ -171,7 +171,7 @@ func TestFiguresOfFailover(t *testing.T) {
 		for i := range nodes {
 			c.WaitHealthy()
 			w.take(t)
-			if code, err := c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
+			if code, err := c.Nodes[i].Proc.Stop(harness.WaitTimeout); err != nil || code != 0 {
 				t.Fatalf("graceful stop of node %d: exit code %d, %v", i, code, err)
 			}
 			gaps := w.take(t)

@@ -61,7 +61,7 @@ func (w *gapWriters) take(t *testing.T) []time.Duration {
 	copy(from, w.count)
 	w.mu.Unlock()
 	var out []time.Duration
-	if err := workload.Until(t.Context(), harness.Patience, func(context.Context) error {
+	if err := workload.Until(t.Context(), harness.WaitTimeout, func(context.Context) error {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		for i := range w.count {

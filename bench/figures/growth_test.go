@@ -188,8 +188,8 @@ func (c *meteredCluster) costs() []cost {
 func (c *meteredCluster) dialsOfHealth() float64 {
 	t, ctx := c.t, c.t.Context()
 	asker := verdict.Asker{
-		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.Address), nil },
-		NoAnswer: func(_ string, err error) string { return err.Error() },
+		At:         func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.Address), nil },
+		NoResponse: func(_ string, err error) string { return err.Error() },
 	}
 	survey := func() {
 		for _, check := range asker.Survey(ctx, c.admin, testutil.Result(c.admin.NodeStatus(ctx))(t), 5*time.Second).Checks {

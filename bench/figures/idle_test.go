@@ -315,7 +315,7 @@ func (s *idleRun) stop(nodes ...int) float64 {
 	var wg sync.WaitGroup
 	for _, i := range nodes {
 		wg.Go(func() {
-			if code, err := s.c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
+			if code, err := s.c.Nodes[i].Proc.Stop(harness.WaitTimeout); err != nil || code != 0 {
 				s.t.Errorf("graceful stop of node %d: exit code %d, %v", i, code, err)
 			}
 		})
@@ -337,7 +337,7 @@ func (s *idleRun) restart(nodes ...int) *idleRestart {
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for _, i := range nodes {
-			err := workload.Until(s.t.Context(), harness.Patience, func(ctx context.Context) error {
+			err := workload.Until(s.t.Context(), harness.WaitTimeout, func(ctx context.Context) error {
 				_, err := harness.Fetch(ctx, "http://"+s.c.Nodes[i].HTTP+"/readyz")
 				return err
 			})
@@ -358,11 +358,11 @@ func (s *idleRun) restart(nodes ...int) *idleRestart {
 // read reads every shard through nodes, some at a time, until all have answered.
 func (s *idleRun) read(addrs []string) {
 	s.t.Helper()
-	ctx, cancel := context.WithTimeout(s.t.Context(), harness.Patience)
+	ctx, cancel := context.WithTimeout(s.t.Context(), harness.WaitTimeout)
 	defer cancel()
 	var db *client.DB
-	err := workload.Until(ctx, harness.Patience, func(ctx context.Context) (err error) {
-		db, err = client.Open(ctx, addrs, client.WithTimeout(harness.Patience))
+	err := workload.Until(ctx, harness.WaitTimeout, func(ctx context.Context) (err error) {
+		db, err = client.Open(ctx, addrs, client.WithTimeout(harness.WaitTimeout))
 		return err
 	})
 	if err != nil {
@@ -389,7 +389,7 @@ func (s *idleRun) read(addrs []string) {
 // lose kills the node that leads most, writes to every shard that it led, and watches the others.
 func (s *idleRun) lose() *lostNode {
 	s.t.Helper()
-	db := s.c.DB(client.WithTimeout(harness.Patience))
+	db := s.c.DB(client.WithTimeout(harness.WaitTimeout))
 	s.read(s.c.Addrs()) // sleepers stay asleep; but the client's routes have to be known
 	victim, _ := s.c.Busiest()
 	id := s.c.ID(victim)
@@ -414,7 +414,7 @@ func (s *idleRun) lose() *lostNode {
 	began := time.Now()
 	s.c.Kill(victim)
 	took := make([]time.Duration, len(keys))
-	ctx, cancel := context.WithTimeout(s.t.Context(), harness.Patience)
+	ctx, cancel := context.WithTimeout(s.t.Context(), harness.WaitTimeout)
 	defer cancel()
 	var wg sync.WaitGroup
 	for i, k := range keys {

@@ -98,7 +98,7 @@ func newJobCluster(t *testing.T, shards, rows int) *jobCluster {
 		splits = append(splits, jobKey(i*rows/shards))
 	}
 	c.cluster = harness.StartWithBackups(t, binaries(), 3, c.dir, splits)
-	c.db = c.cluster.DB(client.WithTimeout(harness.Patience))
+	c.db = c.cluster.DB(client.WithTimeout(harness.WaitTimeout))
 	c.write(1)
 	c.backUp("base")
 	objects, err := filepath.Glob(filepath.Join(c.dir, "base", "*", "data", "*"))

@@ -55,7 +55,7 @@ func startPutCluster(t *testing.T, shards int, prepare func(*harness.Node)) *put
 		splits = append(splits, shardKey(i))
 	}
 	c.InitOn(splits, 0, 1, 2)
-	r := &putCluster{t: t, c: c, all: c.DB(client.WithTimeout(harness.Patience)).All(), shards: shards}
+	r := &putCluster{t: t, c: c, all: c.DB(client.WithTimeout(harness.WaitTimeout)).All(), shards: shards}
 	r.ctx, r.cancel = context.WithCancel(t.Context())
 	return r
 }
@@ -201,7 +201,7 @@ func (r *putCluster) runJob(ctx context.Context, spec *sharddv1.JobSpec) error {
 	if err != nil {
 		return err
 	}
-	job, err := r.c.Await(ctx, id, harness.Patience)
+	job, err := r.c.Await(ctx, id, harness.WaitTimeout)
 	if err == nil && job.GetState() != admin.JobDone {
 		err = fmt.Errorf("job j%d is %s", id, harness.Steps(job))
 	}

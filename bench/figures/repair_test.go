@@ -61,7 +61,7 @@ func TestFiguresOfRepair(t *testing.T) {
 		t.Fatal(err)
 	}
 	if fullSize() {
-		if _, err := r.c.Nodes[2].Proc.Stop(harness.Patience); err != nil {
+		if _, err := r.c.Nodes[2].Proc.Stop(harness.WaitTimeout); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(5 * time.Second) // until the others know that the node is down

@@ -169,7 +169,7 @@ func startReporters(t *testing.T, leader *pb.NodeStatusResponse, all []*reporter
 		})
 		select {
 		case <-accepted:
-		case <-time.After(harness.Patience):
+		case <-time.After(harness.WaitTimeout):
 			t.Fatalf("the leader accepts no report of %s", r.ID)
 		}
 	}

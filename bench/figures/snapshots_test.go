@@ -57,7 +57,7 @@ func (r *snapshotRun) snapshotIn(length time.Duration) {
 	end := time.Now().Add(length)
 	time.Sleep(length / 5)
 	defer func() { time.Sleep(time.Until(end)) }()
-	ctx, cancel := context.WithTimeout(r.t.Context(), sized(harness.Patience, 5*time.Second))
+	ctx, cancel := context.WithTimeout(r.t.Context(), sized(harness.WaitTimeout, 5*time.Second))
 	defer cancel()
 	began := time.Now()
 	v, err := r.views.OpenView(ctx, &sharddv1.OpenViewRequest{})

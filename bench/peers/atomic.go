@@ -139,10 +139,10 @@ func besideEtcd(accounts int, measure func(ctx context.Context, cfg atomicConfig
 
 // measureBank moves money between random accounts. Both systems read the two accounts in one round trip.
 func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
-	transfers := [2]func(c int, from, to []byte, tries *int64) error{
-		func(c int, from, to []byte, tries *int64) error {
+	transfers := [2]func(c int, from, to []byte, attempts *int64) error{
+		func(c int, from, to []byte, attempts *int64) error {
 			_, err := concurrency.NewSTM(e.etcd[c%len(e.etcd)], func(stm concurrency.STM) error {
-				*tries++
+				*attempts++
 				stm.Put(string(from), moved(stm.Get(string(from)), -1))
 				stm.Put(string(to), moved(stm.Get(string(to)), 1))
 				return nil
@@ -150,9 +150,9 @@ func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
 				concurrency.WithPrefetch(string(from), string(to)))
 			return err
 		},
-		func(_ int, from, to []byte, tries *int64) error {
+		func(_ int, from, to []byte, attempts *int64) error {
 			return s.shardd.Update(ctx, func(tx *client.Txn) error {
-				*tries++
+				*attempts++
 				v, err := tx.MultiGet([][]byte{from, to})
 				if err != nil {
 					return err
@@ -165,7 +165,7 @@ func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
 		"|--:|---|--:|--:|--:|--:|--:|--:|--:|")
 	systems := [2]*system{e, s}
 	for _, accounts := range []int{bankAccounts, 10} {
-		var tries [2]atomic.Int64
+		var attempts [2]atomic.Int64
 		var most [2][bankClients]int64
 		var sides [2]turns
 		var all [2]samples
@@ -175,7 +175,7 @@ func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
 					from, step, n := rand.IntN(accounts), bankAccounts/accounts, int64(0)
 					to := (from + 1 + rand.IntN(accounts-1)) % accounts
 					err := transfers[side](c, account(from*step), account(to*step), &n)
-					tries[side].Add(n)
+					attempts[side].Add(n)
 					most[side][c] = max(most[side][c], n)
 					return err
 				})
@@ -188,7 +188,7 @@ func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
 		for i, name := range []string{"etcd " + dependency(cfg.Etcd, "go.etcd.io/etcd/server/v3"), "shardd"} {
 			t, rate := &all[i], median(sides[i].rate)
 			fmt.Printf("| %d | %s | %.0f | %.2f | %.2f | %d | %s | %s | %.2f |\n", accounts, name, rate, rate/median(sides[0].rate),
-				float64(tries[i].Load())/float64(len(t.latencies)), slices.Max(most[i][:]), t.percentile(50), t.percentile(99),
+				float64(attempts[i].Load())/float64(len(t.latencies)), slices.Max(most[i][:]), t.percentile(50), t.percentile(99),
 				median(sides[i].cpu))
 		}
 	}

@@ -145,9 +145,9 @@ func (c *Client) RemoveBackupSchedule(ctx context.Context, name string) error {
 }
 
 const (
-	// restoreSilence gives up a node that has stopped to report, and restorePatience a cluster in which none does.
-	restoreSilence  = 20 * time.Second
-	restorePatience = time.Minute
+	// restoreSilence gives up a node that has stopped to report, and restoreRetryTimeout a cluster in which none does.
+	restoreSilence      = 20 * time.Second
+	restoreRetryTimeout = time.Minute
 )
 
 // Restore loads the rows of a backup into an empty range of the cluster, and returns when it is done. The nodes read the backup
@@ -190,7 +190,7 @@ func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, prog
 		if last.GetPhase() == "done" {
 			return last, nil
 		}
-		if ctx.Err() != nil || time.Since(heard) > restorePatience || !mayPass(err) {
+		if ctx.Err() != nil || time.Since(heard) > restoreRetryTimeout || !mayPass(err) {
 			return last, err
 		}
 		ctxutil.Sleep(ctx, 200*time.Millisecond)
@@ -211,7 +211,7 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 	}
 	call, end := context.WithCancel(ctx)
 	defer end()
-	silence := time.AfterFunc(restorePatience, end) // the manifest is read first
+	silence := time.AfterFunc(restoreRetryTimeout, end) // the manifest is read first
 	defer silence.Stop()
 	in, err := sharddv1.NewRestoreServiceClient(cc).Restore(call, req)
 	for err == nil {

@@ -130,8 +130,8 @@ func callEndpoints[R any](ctx context.Context, c *Client, name string, p pace,
 		if p.share {
 			limit /= time.Duration(len(c.endpoints) - i)
 		}
-		try, cancel := context.WithTimeout(ctx, limit)
-		r, err := do(try, cc)
+		attempt, cancel := context.WithTimeout(ctx, limit)
+		r, err := do(attempt, cc)
 		cancel()
 		if err == nil {
 			return r, nil

@@ -12,8 +12,8 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// importPatience is how long a step of an import is repeated. A low-priority write may wait that long in a busy cluster.
-const importPatience = 5 * time.Minute
+// importRetryTimeout is how long a step of an import is repeated. A low-priority write may wait that long in a busy cluster.
+const importRetryTimeout = 5 * time.Minute
 
 // KeyspaceImport is an import that has begun. It is not safe for concurrent use.
 type KeyspaceImport struct {
@@ -96,7 +96,7 @@ func importStep[Q, R any](ctx context.Context, c *Client, name string,
 		resp, err := call(ctx, c, name, p, func(ctx context.Context, cc grpc.ClientConnInterface) (*R, error) {
 			return method(sharddv1.NewKeyspaceImportServiceClient(cc), ctx, req)
 		})
-		if !mayPass(err) || time.Since(began) > importPatience || !ctxutil.Sleep(ctx, 200*time.Millisecond) {
+		if !mayPass(err) || time.Since(began) > importRetryTimeout || !ctxutil.Sleep(ctx, 200*time.Millisecond) {
 			return resp, err
 		}
 	}

@@ -180,8 +180,8 @@ func testFaultsBetweenNodes(t *testing.T) {
 	}
 	c.Heal()
 	// On an overloaded machine an election may follow the transfer.
-	for try := 0; c.Leader(t, key) != cut; try++ {
-		if try == 10 {
+	for attempt := 0; c.Leader(t, key) != cut; attempt++ {
+		if attempt == 10 {
 			t.Fatalf("%s does not become the leader", cut)
 		}
 		c.TransferLeader(t, key, cut)

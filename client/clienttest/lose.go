@@ -133,7 +133,7 @@ func (s *opStream) count(dir direction, data []byte) (n int) {
 		if dir == toNode {
 			n += s.countWrites(b[messageHeaderSize:end])
 		} else {
-			n += s.countAnswers(b[messageHeaderSize:end])
+			n += s.countResponses(b[messageHeaderSize:end])
 		}
 		b = b[end:]
 	}
@@ -157,17 +157,17 @@ func (s *opStream) countWrites(message []byte) (n int) {
 	return n
 }
 
-func (s *opStream) countAnswers(message []byte) (n int) {
+func (s *opStream) countResponses(message []byte) (n int) {
 	for len(message) > 0 {
-		var a wire.Answer
-		rest, err := wire.DecodeAnswer(message, &a)
+		var resp wire.Response
+		rest, err := wire.DecodeResponse(message, &resp)
 		if err != nil {
 			break
 		}
-		if s.writes[a.Req] && a.Code == wire.OK {
+		if s.writes[resp.Req] && resp.Code == wire.OK {
 			n++
 		}
-		delete(s.writes, a.Req)
+		delete(s.writes, resp.Req)
 		message = rest
 	}
 	return n

@@ -23,9 +23,9 @@ import (
 func leaveLocks(at site, addr string, steps ...wire.Sub) {
 	t := at.t
 	t.Helper()
-	part := wire.Part{ID: wire.TxnID{15: 0xab}, Patience: time.Hour, Coordinator: 1, Client: "192.0.2.7:4711",
+	part := wire.Participant{ID: wire.TxnID{15: 0xab}, RecoveryTimeout: time.Hour, Coordinator: 1, Client: "192.0.2.7:4711",
 		Spans: []wire.Span{{Start: base.UserStart(), End: base.UserEnd()}}}
-	binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now().Add(-time.Minute)))
+	binary.BigEndian.PutUint64(part.ID[:], wire.TimestampAt(time.Now().Add(-time.Minute)))
 	for _, s := range steps {
 		part.Steps = s.Append(part.Steps)
 	}
@@ -43,13 +43,13 @@ func leaveLocks(at site, addr string, steps ...wire.Sub) {
 	if err := s.Send(op.Append(rpc.GetBuffer(op.Size()))); err != nil {
 		t.Fatal(err)
 	}
-	var a wire.Answer
+	var resp wire.Response
 	frame, err := s.Recv()
 	if err == nil {
-		_, err = wire.DecodeAnswer(frame, &a)
+		_, err = wire.DecodeResponse(frame, &resp)
 	}
-	if err != nil || a.Code != wire.OK {
-		t.Fatalf("prepare: %s %q, %v", a.Code, a.Payload, err)
+	if err != nil || resp.Code != wire.OK {
+		t.Fatalf("prepare: %s %q, %v", resp.Code, resp.Payload, err)
 	}
 }
 

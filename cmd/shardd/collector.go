@@ -130,12 +130,12 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 // is off, and a memory limit just above the memory in use starts the next collection at the same amount of garbage as the
 // percentage would. Frequent collections or much allocation end the rest.
 const (
-	// restAfter is the number of looks without a collection or lasting work before a rest begins.
-	restAfter = 110
-	// restBelow is the allocation between two looks above which the process is busy.
-	restBelow = 16 << 20
-	// restMost is the number of looks between the collections of a long rest.
-	restMost = 3600
+	// idleAfter is the number of looks without a collection or lasting work before a rest begins.
+	idleAfter = 110
+	// idleBelow is the allocation between two looks above which the process is busy.
+	idleBelow = 16 << 20
+	// idleCollectEvery is the number of looks between the collections of a long rest.
+	idleCollectEvery = 3600
 	// mostReturned bounds the bytes that a rest returns to the system. Go cannot interrupt that work, and a long stop would cost leases.
 	mostReturned = 512 << 20
 )
@@ -154,8 +154,8 @@ type collector struct {
 	allocs  uint64 // bytes, ever
 	cycles  uint64 // collections, ever
 	since   int    // looks since the last one, or since the last lasting work
-	busy    bool   // the last look found more than restBelow
-	resting bool
+	busy    bool   // the last look found more than idleBelow
+	idle    bool
 	limit   int64 // memory limit outside of a rest
 
 	mostReturned uint64
@@ -202,8 +202,8 @@ func (c *collector) look() {
 	c.huge.follow(allocated > hugeAbove, c.at(mappedBytes), c.at(releasedBytes))
 	c.since++
 	// The end of a rest costs further collections. So a rest outlasts a rare collection, and a single burst such as a walk of all shards.
-	collected, busy := cycles > 0, allocated > restBelow
-	frequent := cycles > 1 || collected && c.since < restAfter
+	collected, busy := cycles > 0, allocated > idleBelow
+	frequent := cycles > 1 || collected && c.since < idleAfter
 	working := frequent || busy && (collected || c.busy)
 	if working {
 		c.wake()
@@ -213,10 +213,10 @@ func (c *collector) look() {
 	}
 	c.busy = busy
 	switch {
-	case c.resting && c.since < restMost:
-	case c.since >= restAfter && c.most >= 0:
+	case c.idle && c.since < idleCollectEvery:
+	case c.since >= idleAfter && c.most >= 0:
 		if !busy { // a burst may be the start of a load, which would need the returned memory again
-			c.rest()
+			c.enterIdle()
 		}
 	default:
 		c.adjust()
@@ -244,8 +244,8 @@ func (c *collector) shrink() {
 	}
 }
 
-// rest collects, turns GOGC off and lets a memory limit start the next collection.
-func (c *collector) rest() {
+// enterIdle collects, turns GOGC off and lets a memory limit start the next collection.
+func (c *collector) enterIdle() {
 	c.shrink()
 	c.wake()
 	c.adjust()
@@ -256,17 +256,17 @@ func (c *collector) rest() {
 		return
 	}
 	margin := max(goal/32, 1<<20) // Go aims this far below a memory limit
-	c.resting, c.limit = true, debug.SetMemoryLimit(-1)
+	c.idle, c.limit = true, debug.SetMemoryLimit(-1)
 	debug.SetMemoryLimit(min(int64(c.held()+goal-objects+margin), c.limit))
 	debug.SetGCPercent(-1)
 }
 
 // wake restores GOGC and the memory limit after a rest.
 func (c *collector) wake() {
-	if !c.resting {
+	if !c.idle {
 		return
 	}
-	c.resting = false
+	c.idle = false
 	debug.SetGCPercent(c.set)
 	debug.SetMemoryLimit(c.limit)
 }

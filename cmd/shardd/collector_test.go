@@ -81,14 +81,14 @@ func TestTheCollectorFollowsALargeHeap(t *testing.T) {
 	stop()
 }
 
-// rests reports whether GOGC is off.
-func rests() bool {
+// isGCOff reports whether GOGC is off.
+func isGCOff() bool {
 	sample := []metrics.Sample{{Name: "/gc/gogc:percent"}}
 	metrics.Read(sample)
 	return sample[0].Value.Uint64() > math.MaxInt64
 }
 
-func TestTheCollectorRestsWithTheProcess(t *testing.T) {
+func TestTheCollectorIdlesWithTheProcess(t *testing.T) {
 	before, limit := debug.SetGCPercent(400), debug.SetMemoryLimit(-1)
 	defer debug.SetGCPercent(before)
 	c := newCollector(400, 64<<20)
@@ -96,16 +96,16 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 	idle := func() {
 		t.Helper()
 		runtime.GC()
-		for range restAfter {
-			if c.look(); rests() {
+		for range idleAfter {
+			if c.look(); isGCOff() {
 				t.Fatal("it rests soon after a collection")
 			}
 		}
-		if c.look(); !rests() {
+		if c.look(); !isGCOff() {
 			t.Fatal("it does not rest")
 		}
 		for range 10 {
-			if c.look(); !rests() {
+			if c.look(); !isGCOff() {
 				t.Fatal("a process that does nothing ends its rest")
 			}
 		}
@@ -126,37 +126,37 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 		}
 		metrics.Read(sample)
 	}
-	if c.look(); rests() || debug.SetMemoryLimit(-1) != limit {
+	if c.look(); isGCOff() || debug.SetMemoryLimit(-1) != limit {
 		t.Fatal("the rest did not end, or left its limit behind")
 	}
 	t.Logf("collected after %d MiB", piled)
 
 	idle()
 	debug.SetMemoryLimit(limit) // so that only the allocation can end this rest
-	garbage = make([]byte, restBelow+1)
+	garbage = make([]byte, idleBelow+1)
 	c.look()
-	if !rests() {
+	if !isGCOff() {
 		t.Fatal("a single burst ends the rest")
 	}
-	garbage = make([]byte, restBelow+1)
-	if c.look(); rests() {
+	garbage = make([]byte, idleBelow+1)
+	if c.look(); isGCOff() {
 		t.Fatal("it rests while the process allocates")
 	}
 	idle()
-	c.since = restAfter
+	c.since = idleAfter
 	runtime.GC()
 	c.look()
-	if !rests() {
+	if !isGCOff() {
 		t.Fatal("a rare collection ends the rest")
 	}
-	c.since, old = restMost, c.cycles
+	c.since, old = idleCollectEvery, c.cycles
 	debug.SetMemoryLimit(limit)
-	garbage = make([]byte, restBelow+1)
+	garbage = make([]byte, idleBelow+1)
 	if c.look(); c.at(collections) != old {
 		t.Fatal("it returns memory during a burst")
 	}
 	c.look()
-	if !rests() || c.at(collections) == old {
+	if !isGCOff() || c.at(collections) == old {
 		t.Fatal("a long rest does not collect and go on")
 	}
 	c.wake()
@@ -165,7 +165,7 @@ func TestTheCollectorRestsWithTheProcess(t *testing.T) {
 	}
 }
 
-func TestARestReturnsABoundedAmountOfMemory(t *testing.T) {
+func TestAnIdlePeriodReturnsABoundedAmountOfMemory(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	const work = 128 << 20
 	for _, bound := range []uint64{mostReturned, work / 8} {
@@ -176,11 +176,11 @@ func TestARestReturnsABoundedAmountOfMemory(t *testing.T) {
 		garbage = nil
 		c.look()
 		before := int64(c.held())
-		for range restAfter {
+		for range idleAfter {
 			c.look()
 		}
-		if returned := before - int64(c.held()); !rests() || (returned > work/4*3) != (work < bound) {
-			t.Errorf("bound of %d MiB: resting is %v, and %d of %d MiB were returned", bound>>20, rests(), returned>>20, work>>20)
+		if returned := before - int64(c.held()); !isGCOff() || (returned > work/4*3) != (work < bound) {
+			t.Errorf("bound of %d MiB: resting is %v, and %d of %d MiB were returned", bound>>20, isGCOff(), returned>>20, work>>20)
 		}
 		if slack := int64(c.at(goalBytes) - c.at(liveBytes)); slack < min(int64(c.at(liveBytes)), 12<<20) {
 			t.Errorf("the rest leaves only %d KiB for garbage", slack>>10)

@@ -148,7 +148,7 @@ func storeRows(in *engine.Inspection) [][]string {
 		if r.Mark.NextReplicaID == base.ReplicaID(^uint64(0)) {
 			next = "merged"
 		}
-		row := []string{r.Shard.String(), r.Mark.ReplicaID.String(), next, r.Life.String()}
+		row := []string{r.Shard.String(), r.Mark.ReplicaID.String(), next, r.Phase.String()}
 		if d := r.Desc; d != nil {
 			row = append(row, cli.Quote(d.Start), cli.Quote(d.End), d.Epoch.String(), members(d))
 		} else {
@@ -169,7 +169,7 @@ func storeRows(in *engine.Inspection) [][]string {
 		if r.Entries > 0 {
 			log = fmt.Sprintf("%d-%d", r.LogFirst, r.LogLast)
 		}
-		rows = append(rows, append(row, applied, truncated, log, cli.Bytes(r.LogBytes), cli.Bytes(r.DataBytes), number(r.Parts)))
+		rows = append(rows, append(row, applied, truncated, log, cli.Bytes(r.LogBytes), cli.Bytes(r.DataBytes), number(r.Participants)))
 	}
 	return rows
 }
@@ -305,7 +305,7 @@ func storeJSON(in *engine.Inspection) storeView {
 		r := &in.Replicas[i]
 		row := replicaView{
 			Shard: uint64(r.Shard), Replica: uint64(r.Mark.ReplicaID), Next: uint64(r.Mark.NextReplicaID),
-			Life: r.Life.String(), Desc: descJSON(r.Desc), Sessions: r.Sessions, Parts: r.Parts, DataBytes: r.DataBytes,
+			Life: r.Phase.String(), Desc: descJSON(r.Desc), Sessions: r.Sessions, Parts: r.Participants, DataBytes: r.DataBytes,
 		}
 		if h := r.Hard; h != nil {
 			row.Hard = &hardView{h.Term, h.Vote, h.Commit}

@@ -32,7 +32,7 @@ func debugStore(t *testing.T, dir string, problems bool) {
 	}
 	b := e.NewBatch()
 	b.CreateReplica(d, 1, 100, []engine.KV{{Key: []byte{base.SpaceUser, 'b'}, Value: []byte("v")}})
-	b.PutPart(5, engine.PartName{1}, []byte("part"))
+	b.PutParticipant(5, engine.ParticipantName{1}, []byte("part"))
 	b.SetMark(6, engine.ReplicaMark{ReplicaID: 2, NextReplicaID: 3})
 	hard, other := engine.ReplicaState{}.Hard, engine.ReplicaState{}.Hard
 	hard.Term, hard.Vote, other.Term = 8, 1, 1

@@ -73,7 +73,7 @@ func (h *history) revision() int64 {
 // await waits until the history has a revision, and checks that it has no gaps.
 func (h *history) await(t *testing.T, revision int64) {
 	t.Helper()
-	err := workload.Until(t.Context(), harness.Patience, func(context.Context) error {
+	err := workload.Until(t.Context(), harness.WaitTimeout, func(context.Context) error {
 		if have := h.revision(); have < revision {
 			return fmt.Errorf("it ends at revision %d, want %d", have, revision)
 		}

@@ -65,7 +65,7 @@ func createKeyspace(t testing.TB, c *harness.Cluster) string {
 	number := keyspacesCreated.Add(1)
 	name := fmt.Sprintf("test-%d", number)
 	out, stderr, code := harness.Run(t, "", binaries.Shardctl, "keyspace", "create", name,
-		"--endpoints", c.Endpoints(), "--timeout", harness.Patience.String())
+		"--endpoints", c.Endpoints(), "--timeout", harness.WaitTimeout.String())
 	if code != 0 {
 		t.Fatalf("create keyspace %s: exit code %d\n%s%s", name, code, out, stderr)
 	}

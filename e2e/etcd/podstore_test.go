@@ -152,7 +152,7 @@ func (s *podStore) compact() storagetesting.Compaction {
 			_, _, _, err = etcd3.Compact(ctx, s.other, version, revision)
 		}
 		if err == nil {
-			err = workload.Until(ctx, harness.Patience, func(context.Context) error {
+			err = workload.Until(ctx, harness.WaitTimeout, func(context.Context) error {
 				if s.CompactRevision() != revision {
 					return errors.New("the store has not noticed the compaction")
 				}

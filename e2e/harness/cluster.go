@@ -20,8 +20,8 @@ import (
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
-// Patience is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
-const Patience = workload.Patience
+// WaitTimeout is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
+const WaitTimeout = workload.WaitTimeout
 
 // Node is one member and its process, if it runs.
 type Node struct {

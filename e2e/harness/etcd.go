@@ -37,7 +37,7 @@ func (c *Cluster) EtcdAddrs() []string {
 // MustCtl runs shardctl with a long timeout and returns its output. The test fails if the command does.
 func (c *Cluster) MustCtl(args ...string) string {
 	c.t.Helper()
-	out, stderr, code := c.Ctl(append(args, "--timeout", Patience.String())...)
+	out, stderr, code := c.Ctl(append(args, "--timeout", WaitTimeout.String())...)
 	if code != 0 {
 		c.t.Fatalf("shardctl %s: exit code %d\n%s%s", strings.Join(args, " "), code, out, stderr)
 	}
@@ -74,7 +74,7 @@ func PrefixOfRows(ctx context.Context, db *client.DB, keyspace string) ([]byte, 
 // subtest of the cluster's test.
 func (c *Cluster) SplitTables(t testing.TB, keyspace string) {
 	t.Helper()
-	err := workload.Until(t.Context(), Patience, func(ctx context.Context) error {
+	err := workload.Until(t.Context(), WaitTimeout, func(ctx context.Context) error {
 		db, err := client.Open(ctx, c.Addrs())
 		if err != nil {
 			return err
@@ -86,7 +86,7 @@ func (c *Cluster) SplitTables(t testing.TB, keyspace string) {
 		}
 		job, err := c.Begin(ctx, Split(0, append(prefix, 'v')))
 		if err == nil {
-			_, err = c.Await(t.Context(), job, Patience)
+			_, err = c.Await(t.Context(), job, WaitTimeout)
 		}
 		return err
 	})

@@ -21,13 +21,13 @@ import (
 // up among the running jobs, so that it is not made twice.
 func (c *Cluster) Begin(ctx context.Context, spec *sharddv1.JobSpec) (uint64, error) {
 	if to := spec.GetToNode(); to != 0 {
-		if err := workload.Until(ctx, Patience, func(ctx context.Context) error { return c.mayGetReplicas(ctx, to) }); err != nil {
+		if err := workload.Until(ctx, WaitTimeout, func(ctx context.Context) error { return c.mayGetReplicas(ctx, to) }); err != nil {
 			return 0, err
 		}
 	}
 	var id uint64
 	var refused error
-	err := workload.Until(ctx, Patience, func(ctx context.Context) error {
+	err := workload.Until(ctx, WaitTimeout, func(ctx context.Context) error {
 		j, err := c.Admin.StartJob(ctx, spec, false)
 		if err == nil {
 			id = j.GetJobId()
@@ -94,7 +94,7 @@ func (c *Cluster) Do(specs ...*sharddv1.JobSpec) {
 			ids = append(ids, id)
 		}
 		for _, id := range ids {
-			j, err := c.Await(c.t.Context(), id, 2*Patience)
+			j, err := c.Await(c.t.Context(), id, 2*WaitTimeout)
 			if err != nil {
 				c.t.Fatalf("job j%d: %v", id, err)
 			}
@@ -152,7 +152,7 @@ func (c *Cluster) Compare() *sharddv1.Job {
 	if err != nil {
 		c.t.Fatalf("begin verify: %v", err)
 	}
-	j, err := c.Await(c.t.Context(), id, 2*Patience)
+	j, err := c.Await(c.t.Context(), id, 2*WaitTimeout)
 	if err != nil {
 		c.t.Fatalf("verify: %v, %s, findings %q", err, Steps(j), j.GetFindings())
 	}

@@ -39,7 +39,7 @@ func NewProxy(t testing.TB, target string) *Proxy {
 	}
 	test, end := context.WithCancel(context.Background())
 	p := &Proxy{Addr: lis.Addr().String(), target: target, test: test}
-	p.Mend()
+	p.Heal()
 	var running sync.WaitGroup
 	running.Go(func() {
 		for {
@@ -65,8 +65,8 @@ func (p *Proxy) Cut() {
 	p.mu.cut()
 }
 
-// Mend ends a Cut.
-func (p *Proxy) Mend() {
+// Heal ends a Cut.
+func (p *Proxy) Heal() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.intact == nil || p.mu.intact.Err() != nil {

@@ -29,7 +29,7 @@ func echo(t *testing.T) string {
 	return lis.Addr().String()
 }
 
-func TestAProxyPassesCutsAndMends(t *testing.T) {
+func TestAProxyPassesCutsAndHeals(t *testing.T) {
 	p := NewProxy(t, echo(t))
 	say := func() error {
 		c, err := net.Dial("tcp", p.Addr)
@@ -64,7 +64,7 @@ func TestAProxyPassesCutsAndMends(t *testing.T) {
 	if err := say(); err == nil {
 		t.Error("passed through a cut link")
 	}
-	p.Mend()
+	p.Heal()
 	if err := say(); err != nil {
 		t.Error(err)
 	}

@@ -115,7 +115,7 @@ func (c *Cluster) Replace(i int, bin Binaries) {
 // Stop ends node i with SIGTERM. The test fails unless it exits with 0.
 func (c *Cluster) Stop(i int) {
 	c.t.Helper()
-	if code, err := c.Nodes[i].Proc.Stop(Patience); err != nil || code != 0 {
+	if code, err := c.Nodes[i].Proc.Stop(WaitTimeout); err != nil || code != 0 {
 		c.t.Fatalf("node %d ended with %d, %v", i, code, err)
 	}
 }

@@ -58,7 +58,7 @@ func (c *Cluster) DialEtcd(addr string) *grpc.ClientConn {
 	reconnect := backoff.DefaultConfig
 	reconnect.MaxDelay = reconnect.BaseDelay
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: Patience}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: WaitTimeout}),
 		grpc.WithDefaultCallOptions(grpc.WaitForReady(true), grpc.MaxCallRecvMsgSize(1<<30)))
 	testutil.Must(c.t, err)
 	c.t.Cleanup(func() { _ = conn.Close() })

@@ -84,7 +84,7 @@ func (c *Cluster) StopAll() {
 		if !n.running() {
 			continue
 		}
-		if code, err := n.Proc.Stop(Patience); code != 0 || err != nil {
+		if code, err := n.Proc.Stop(WaitTimeout); code != 0 || err != nil {
 			c.t.Errorf("graceful stop of node %d: exit code %d, %v", i, code, err)
 		}
 	}

@@ -83,7 +83,7 @@ type etcdChecker struct {
 	seen        []time.Duration
 	writer      map[int64]*EtcdCall // by revision
 	compactions compactions
-	leases      map[int64]*leaseLife
+	leases      map[int64]*leaseLifetime
 }
 
 // CheckEtcd checks the history of a keyspace, which began empty at revision 1, against etcd's model. It returns the first violation.

@@ -9,8 +9,8 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 )
 
-// leaseLife is what clients know of a lease whose grant was acknowledged. Clients use no other leases.
-type leaseLife struct {
+// leaseLifetime is what clients know of a lease whose grant was acknowledged. Clients use no other leases.
+type leaseLifetime struct {
 	granted   time.Duration // when the grant returned
 	promised  time.Duration // the TTL after the start of the last acknowledged grant or renewal
 	revoked   time.Duration // the start of the first revocation that may have happened, or never
@@ -22,7 +22,7 @@ type leaseLife struct {
 }
 
 // mayEnd returns nil if the lease may have ended by a time.
-func (l *leaseLife) mayEnd(by time.Duration) error {
+func (l *leaseLifetime) mayEnd(by time.Duration) error {
 	switch {
 	case by < min(l.promised, l.revoked):
 		return fmt.Errorf("has ended early: by %s, although it was promised until %s", by, l.promised)
@@ -46,10 +46,10 @@ func leaseOf(call *EtcdCall) int64 {
 }
 
 func (c *etcdChecker) collectLeases() {
-	c.leases = map[int64]*leaseLife{}
+	c.leases = map[int64]*leaseLifetime{}
 	for _, call := range c.calls {
 		if resp, ok := call.Response.(*etcdpb.LeaseGrantResponse); ok && call.Err == nil {
-			c.leases[resp.ID] = &leaseLife{granted: call.Return, promised: call.Call + time.Duration(resp.TTL)*time.Second, revoked: never}
+			c.leases[resp.ID] = &leaseLifetime{granted: call.Return, promised: call.Call + time.Duration(resp.TTL)*time.Second, revoked: never}
 		}
 	}
 	for _, call := range c.calls {
@@ -66,7 +66,7 @@ func (c *etcdChecker) collectLeases() {
 	}
 }
 
-func (l *leaseLife) note(call *EtcdCall) {
+func (l *leaseLifetime) note(call *EtcdCall) {
 	if _, ok := call.Request.(*etcdpb.LeaseRevokeRequest); ok && EtcdOutcome(call.Err) != Aborted {
 		l.revoked = min(l.revoked, call.Call)
 	}

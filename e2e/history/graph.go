@@ -63,13 +63,13 @@ func (g *graph) addRealTime(txns []Txn) {
 // shortCycle returns a cycle of transactions, or nil if there is none. To find the shortest of all takes quadratic time, so
 // it tries a few members of one cycle.
 func (g *graph) shortCycle() []edge {
-	const tries = 8
+	const attempts = 8
 	start, ok := g.onCycle()
 	if !ok {
 		return nil
 	}
 	best := g.shortestThrough(start)
-	for _, e := range best[1:min(len(best), tries)] {
+	for _, e := range best[1:min(len(best), attempts)] {
 		if cycle := g.shortestThrough(e.from); len(cycle) < len(best) {
 			best = cycle
 		}

@@ -40,7 +40,7 @@ func TestAControlPlaneKeepsItsLeadersAndCachesThroughRestartsAndKills(t *testing
 	p.awaitCompaction()
 
 	for i, n := range p.c.Nodes {
-		code, err := n.Proc.Stop(harness.Patience)
+		code, err := n.Proc.Stop(harness.WaitTimeout)
 		if err != nil || code != 0 {
 			t.Fatalf("graceful stop of node %d: exit code %d, %v", i, code, err)
 		}

@@ -292,7 +292,7 @@ func TestEtcdctlElectsOneLeader(t *testing.T) {
 		}
 		time.Sleep(pace)
 	})
-	_, err := first.Stop(harness.Patience) // it resigns
+	_, err := first.Stop(harness.WaitTimeout) // it resigns
 	testutil.Must(t, err)
 	await(second, "bob")
 	await(observer, "bob")

@@ -328,7 +328,7 @@ func (k *kubernetes) restore() {
 			})
 		}
 	}
-	if _, err := watch.Wait(harness.Patience); err != nil {
+	if _, err := watch.Wait(harness.WaitTimeout); err != nil {
 		k.t.Fatalf("a watch from before the restore was not ended, so its client would not list again: %v", err)
 	}
 	k.kubectl.expect("a=1 b=20", "get", "widgets", "-o", widgetSizes)

@@ -86,7 +86,7 @@ func finish(t *testing.T, c *harness.Cluster, churn *harness.Churn, keyspace str
 // until repeats try until it succeeds. Unlike Cluster.Until, it is slow enough for a try that starts a process.
 func until(t *testing.T, what string, try func() error) {
 	t.Helper()
-	err := workload.Until(t.Context(), harness.Patience, func(context.Context) error {
+	err := workload.Until(t.Context(), harness.WaitTimeout, func(context.Context) error {
 		err := try()
 		if err != nil {
 			time.Sleep(pace)

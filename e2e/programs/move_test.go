@@ -52,7 +52,7 @@ func (m *move) start(flag string) *daemon {
 // await waits until the stored state of the import meets a condition. The run must not fail before that.
 func (m *move) await(run *daemon, what string, holds func(*sharddv1.FollowedImport) bool) *sharddv1.FollowedImport {
 	m.t.Helper()
-	for end := time.Now().Add(5 * harness.Patience); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+	for end := time.Now().Add(5 * harness.WaitTimeout); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
 		running := run.Running()
 		state, err := m.c.Admin.DescribeKeyspaceImport(m.t.Context(), "kube")
 		if err == nil && holds(state) {
@@ -69,7 +69,7 @@ func (m *move) await(run *daemon, what string, holds func(*sharddv1.FollowedImpo
 
 func (m *move) wantSuccess(run *daemon) {
 	m.t.Helper()
-	if code, err := run.Wait(harness.Patience); code != 0 {
+	if code, err := run.Wait(harness.WaitTimeout); code != 0 {
 		m.t.Fatalf("%s: exit code %d, %v", run.Name, code, err)
 	}
 }
@@ -160,7 +160,7 @@ func TestKubernetesMovesFromEtcdUnderLoadAndFaults(t *testing.T) {
 	follower = m.start("--follow")
 	m.await(follower, "following again", following(state.Position.Revision+200))
 	early := m.start("--finish")
-	if code, _ := early.Wait(harness.Patience); code == 0 || !strings.Contains(strings.Join(early.lines(), "\n"), "still being written") {
+	if code, _ := early.Wait(harness.WaitTimeout); code == 0 || !strings.Contains(strings.Join(early.lines(), "\n"), "still being written") {
 		t.Fatalf("a finish under load: exit code %d, %q", code, early.lines())
 	}
 	follower.Kill() // the first finisher shall have to catch up

@@ -116,7 +116,7 @@ func (m *patroniMember) stopPostgres(t *testing.T) {
 		t.Fatalf("%s holds %q", path, text)
 	}
 	testutil.Must(t, syscall.Kill(pid, syscall.SIGQUIT))
-	for deadline := time.Now().Add(harness.Patience); time.Now().Before(deadline); time.Sleep(pace) {
+	for deadline := time.Now().Add(harness.WaitTimeout); time.Now().Before(deadline); time.Sleep(pace) {
 		if _, err := os.Stat(path); os.IsNotExist(err) {
 			return
 		}

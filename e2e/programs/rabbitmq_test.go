@@ -48,7 +48,7 @@ func TestTwoRabbitMQBrokersFormOneCluster(t *testing.T) {
 		brokers = append(brokers, startBroker(t, c, name, c.EtcdAddrs()[i]))
 	}
 	awaitKeys(ctl, "a broker waits for the lock", rabbitLock, 2)
-	testutil.Result(holder.Stop(harness.Patience))(t)
+	testutil.Result(holder.Stop(harness.WaitTimeout))(t)
 
 	for i, name := range names {
 		rabbitmqctl := tool{t, "rabbitmqctl", []string{"--node", name}, regexp.MustCompile(`unable to perform an operation on node`)}

@@ -98,10 +98,10 @@ func (s *countedStream) SendMsg(m any) error {
 func (s *countedStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
 	if frame, ok := m.(*rpc.InFrame); ok && err == nil {
-		var a wire.Answer
+		var resp wire.Response
 		for rest := frame.Bytes; len(rest) > 0; {
-			rest, _ = wire.DecodeAnswer(rest, &a) // the client reports a malformed frame
-			if _, batch := s.batches.LoadAndDelete(a.Req); batch && a.Code == wire.OK {
+			rest, _ = wire.DecodeResponse(rest, &resp) // the client reports a malformed frame
+			if _, batch := s.batches.LoadAndDelete(resp.Req); batch && resp.Code == wire.OK {
 				s.paths.add("one shard", 1)
 			}
 		}

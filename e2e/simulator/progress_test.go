@@ -38,8 +38,8 @@ func (c *cluster) health(ctx context.Context) error {
 
 func (c *cluster) asker() verdict.Asker {
 	return verdict.Asker{
-		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.GetAddress()), nil },
-		NoAnswer: func(_ string, err error) string { return err.Error() },
+		At:         func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.GetAddress()), nil },
+		NoResponse: func(_ string, err error) string { return err.Error() },
 	}
 }
 

@@ -129,7 +129,7 @@ func removedRules() []removedRule {
 			code: "T1",
 			what: "A merge drops the prepared parts and the locks of the right-hand shard.",
 			edits: []edit{
-				{"shard/apply/parts.go", "range right.All() {", "range right.All()[:0] {"},
+				{"shard/apply/participants.go", "range right.All() {", "range right.All()[:0] {"},
 			},
 		},
 		{
@@ -158,7 +158,7 @@ func removedRules() []removedRule {
 			code: "T3",
 			what: "A shard prepares a part after a Seal has reported it missing, so an aborted batch commits in some shards.",
 			edits: []edit{
-				{"shard/apply/parts.go", "if asked.ID.Born() <=", "if false && asked.ID.Born() <="},
+				{"shard/apply/participants.go", "if asked.ID.Born() <=", "if false && asked.ID.Born() <="},
 			},
 		},
 		{
@@ -240,7 +240,7 @@ func removedRules() []removedRule {
 					"shard/read_rows.go", "if f.due.steps != nil {",
 					"if f.due.steps != nil && op.Code == wire.OpGet {\nf.out = f.out[:f.start]\nf.endRow(op, engine.ValueHeader{}, s.clock)",
 				},
-				{"shard/read_rows.go", "return f.due.answer(), false", ""},
+				{"shard/read_rows.go", "return f.due.response(), false", ""},
 			},
 		},
 		{
@@ -347,7 +347,7 @@ func removedRules() []removedRule {
 			code: "N1",
 			what: "A node serves a watcher from a history that does not reach back to the watcher's position, and reports no gap.",
 			edits: []edit{
-				{"node/internal/kv/watch/poll.go", "return p.Value > src.reader.Stamp", "return false"},
+				{"node/internal/kv/watch/poll.go", "return p.Value > src.reader.Timestamp", "return false"},
 			},
 		},
 		{
@@ -361,7 +361,7 @@ func removedRules() []removedRule {
 			code: "N7",
 			what: "A replica serves a watcher whose position is a stamp that the shard has never had.",
 			edits: []edit{
-				{"node/internal/kv/watch/poll.go", "src.replica.Stamp || skipped:", "src.replica.Stamp || false && skipped:"},
+				{"node/internal/kv/watch/poll.go", "src.replica.Timestamp || skipped:", "src.replica.Stamp || false && skipped:"},
 			},
 		},
 		{
@@ -413,21 +413,21 @@ func removedRules() []removedRule {
 			code: "K12", inKeyspace: true,
 			what: "A local replica serves the rows of a keyspace although it lacks writes that have left the log.",
 			edits: []edit{
-				{"keyspace/internal/tail/shards.go", "return least != 0 && r.Stamp >= most", "return true"},
+				{"keyspace/internal/tail/shards.go", "return least != 0 && r.Timestamp >= most", "return true"},
 			},
 		},
 		{
 			code: "fenced-deletions", inKeyspace: true,
 			what: "A range deletion also deletes the rows of the keyspaces that its range contains.",
 			edits: []edit{
-				{"node/internal/port/fence/writes.go", "case s.Span().MeetsKeyspaceRoot():", "case s.Code != wire.OpDeleteRange && s.Span().MeetsKeyspaceRoot():"},
+				{"node/internal/port/rowguard/writes.go", "case s.Span().MeetsKeyspaceRoot():", "case s.Code != wire.OpDeleteRange && s.Span().MeetsKeyspaceRoot():"},
 			},
 		},
 		{
 			code: "fenced-reads", inKeyspace: true,
 			what: "A scan returns the rows of the keyspaces that its range contains.",
 			edits: []edit{
-				{"node/internal/port/fence/reads.go", "if len(shown) == len(found) {", "if true {"},
+				{"node/internal/port/rowguard/reads.go", "if len(shown) == len(found) {", "if true {"},
 			},
 		},
 		{

@@ -19,9 +19,9 @@ import (
 const (
 	listSlots      = 16  // lists in use at a time; two of them share a shard with each other and with the plain load
 	firstListShard = 24  // of Splits(64)
-	listLife       = 256 // elements that are given out before all lists are replaced, so that they stay short
+	listLifetime   = 256 // elements that are given out before all lists are replaced, so that they stay short
 	hotLists       = 6   // that the clients of one beat choose from
-	listBeat       = 530 * time.Millisecond
+	listInterval   = 530 * time.Millisecond
 	listInfix      = "/list/" // is in the key of each list
 )
 
@@ -40,10 +40,10 @@ type appendLists struct {
 
 func (a *appendLists) workload(versioned bool) clientSet {
 	w := clientSet{
-		name:    "lists",
-		beat:    listBeat,
-		clients: []func(*txnClient){a.write, a.write, a.write, a.write, a.read},
-		work:    []string{"lists: update", "lists: batch", "lists: swap", "lists: get", "lists: view", "lists: snapshot"},
+		name:     "lists",
+		interval: listInterval,
+		clients:  []func(*txnClient){a.write, a.write, a.write, a.write, a.read},
+		work:     []string{"lists: update", "lists: batch", "lists: swap", "lists: get", "lists: view", "lists: snapshot"},
 	}
 	if versioned {
 		w.clients = append(w.clients, a.readAtVersion)
@@ -122,7 +122,7 @@ func (a *appendLists) keysOf(generation int64) (keys [][]byte) {
 }
 
 func (a *appendLists) allKeys() (keys [][]byte) {
-	for generation := range a.elements.Load()/listLife + 1 {
+	for generation := range a.elements.Load()/listLifetime + 1 {
 		keys = append(keys, a.keysOf(generation)...)
 	}
 	return keys
@@ -130,9 +130,9 @@ func (a *appendLists) allKeys() (keys [][]byte) {
 
 // pick returns n of the lists in use. The hot ones change with each beat.
 func (a *appendLists) pick(c *txnClient, n int) [][]byte {
-	keys := a.keysOf(a.elements.Load() / listLife)
+	keys := a.keysOf(a.elements.Load() / listLifetime)
 	swap := func(i, j int) { keys[i], keys[j] = keys[j], keys[i] }
-	rand.New(rand.NewPCG(c.load.seed, uint64(c.load.now()/listBeat))).Shuffle(len(keys), swap)
+	rand.New(rand.NewPCG(c.load.seed, uint64(c.load.now()/listInterval))).Shuffle(len(keys), swap)
 	c.rnd.Shuffle(hotLists, swap)
 	return keys[:n]
 }

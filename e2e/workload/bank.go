@@ -25,10 +25,10 @@ const (
 
 func bankWorkload(versioned bool) clientSet {
 	w := clientSet{
-		name:    "bank",
-		beat:    610 * time.Millisecond,
-		clients: []func(*txnClient){transfer, transfer, transfer, auditBank},
-		work:    []string{"bank: transfer", "bank: view by gets", "bank: view by scan", "bank: snapshot"},
+		name:     "bank",
+		interval: 610 * time.Millisecond,
+		clients:  []func(*txnClient){transfer, transfer, transfer, auditBank},
+		work:     []string{"bank: transfer", "bank: view by gets", "bank: view by scan", "bank: snapshot"},
 	}
 	if versioned {
 		w.clients, w.work = append(w.clients, auditBankPlainly), append(w.work, "bank: multi-get", "bank: scan")

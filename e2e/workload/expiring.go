@@ -68,8 +68,8 @@ func expiringWorkload(round int) clientSet {
 		})
 	}
 	return clientSet{
-		name: "expiry",
-		beat: 730 * time.Millisecond, clients: []func(*txnClient){add, add, audit, watchRowExpire},
+		name:     "expiry",
+		interval: 730 * time.Millisecond, clients: []func(*txnClient){add, add, audit, watchRowExpire},
 		work: []string{"counters: view", "counters: add", "expiry: get"},
 	}
 }
@@ -85,16 +85,16 @@ func watchRowExpire(c *txnClient) {
 	}) != history.Committed {
 		return
 	}
-	life, seenGone := LifetimeOf(began, ttl), 0
-	<-time.After(time.Until(life.Earliest) - 10*time.Millisecond)
+	lifetime, seenGone := LifetimeOf(began, ttl), 0
+	<-time.After(time.Until(lifetime.Earliest) - 10*time.Millisecond)
 	// One wrong clock may stamp the row, and another one may end it.
-	life.Earliest, life.Latest = life.Earliest.Add(-2*c.load.ClockError), life.Latest.Add(2*c.load.ClockError)
+	lifetime.Earliest, lifetime.Latest = lifetime.Earliest.Add(-2*c.load.ClockError), lifetime.Latest.Add(2*c.load.ClockError)
 	for i := 0; i < 20 && seenGone < 3 && c.read("expiry: get", func(ctx context.Context) error {
 		var opts []client.ReadOption
 		if i%2 == 1 && !c.load.NoFollowerReads {
 			opts = append(opts, client.AtFollower())
 		}
-		gone, err := life.Get(ctx, all, key, opts...)
+		gone, err := lifetime.Get(ctx, all, key, opts...)
 		if gone {
 			seenGone++
 		} else if err == nil && seenGone > 0 {

@@ -22,10 +22,10 @@ const (
 
 func fileWorkload() clientSet {
 	return clientSet{
-		name:    "files",
-		beat:    730 * time.Millisecond,
-		clients: []func(*txnClient){changeFile, changeFile, changeFile, changeFile, listFiles},
-		work:    []string{"files: create or unlink", "files: rename", "files: list"},
+		name:     "files",
+		interval: 730 * time.Millisecond,
+		clients:  []func(*txnClient){changeFile, changeFile, changeFile, changeFile, listFiles},
+		work:     []string{"files: create or unlink", "files: rename", "files: list"},
 	}
 }
 

@@ -51,7 +51,7 @@ func eachFiller(t testing.TB, bytes int, do func(ctx context.Context, i int) err
 	for c := range clients {
 		wg.Go(func() {
 			for i := c; i*fillValue < bytes && !t.Failed(); i += clients {
-				if err := Until(t.Context(), Patience, func(ctx context.Context) error {
+				if err := Until(t.Context(), WaitTimeout, func(ctx context.Context) error {
 					return do(ctx, i)
 				}); err != nil {
 					t.Errorf("filler %d: %v", i, err)

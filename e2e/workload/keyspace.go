@@ -67,8 +67,8 @@ func (k *Keyspace) Run(round int) (finish func()) {
 	return func() {
 		clients.stop()
 		c := k.newClient(k.t.Context())
-		c.until("a put succeeds", Patience, func() error { return c.put(c.key(), 0).Err })
-		c.awaitExpiry(Patience, func(id int64) bool { return !isLongLease(id) })
+		c.until("a put succeeds", WaitTimeout, func() error { return c.put(c.key(), 0).Err })
+		c.awaitExpiry(WaitTimeout, func(id int64) bool { return !isLongLease(id) })
 		k.check(c, k.watchers)
 	}
 }
@@ -90,16 +90,16 @@ func (k *Keyspace) check(c *etcdClient, watchers []*etcdWatcher) {
 // It checks the history, and returns the keys that are left.
 func (k *Keyspace) Finish() (live []*etcdpb.KeyValue) {
 	c := k.newClient(k.t.Context())
-	c.awaitExpiry(longTTL*time.Second+Patience, func(int64) bool { return true })
-	c.until("no lease is left", longTTL*time.Second+Patience, func() error {
+	c.awaitExpiry(longTTL*time.Second+WaitTimeout, func(int64) bool { return true })
+	c.until("no lease is left", longTTL*time.Second+WaitTimeout, func() error {
 		resp, err := etcdpb.NewLeaseClient(c.conn).LeaseLeases(c.ctx, &etcdpb.LeaseLeasesRequest{})
 		if len(resp.GetLeases()) > 0 {
 			return fmt.Errorf("these have not expired: %v", resp.Leases)
 		}
 		return err
 	})
-	c.until("the large keys are deleted", Patience, func() error { return c.one("delete", deleteOp(largeKeys, largeKeysEnd, false)).Err })
-	c.until("the history is compacted", Patience, func() error {
+	c.until("the large keys are deleted", WaitTimeout, func() error { return c.one("delete", deleteOp(largeKeys, largeKeysEnd, false)).Err })
+	c.until("the history is compacted", WaitTimeout, func() error {
 		if call := c.put(c.key(), 0); call.Err != nil {
 			return call.Err
 		}
@@ -112,7 +112,7 @@ func (k *Keyspace) Finish() (live []*etcdpb.KeyValue) {
 }
 
 func (c *etcdClient) readAll() (live []*etcdpb.KeyValue) {
-	c.until("all keys are read", Patience, func() error {
+	c.until("all keys are read", WaitTimeout, func() error {
 		call := c.one("range", rangeOp(&etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys}))
 		live = rangeOf(call).GetKvs()
 		return call.Err
@@ -197,7 +197,7 @@ func (c *etcdClient) until(what string, limit time.Duration, try func() error) {
 	pauses := ctxutil.Backoff{First: 100 * time.Millisecond, Most: 5 * time.Second}
 	for began := time.Now(); ; {
 		var cancel context.CancelFunc
-		c.ctx, cancel = context.WithTimeout(parent, Patience)
+		c.ctx, cancel = context.WithTimeout(parent, WaitTimeout)
 		c.reconnect()
 		err := try()
 		if cancel(); err == nil {

@@ -74,7 +74,7 @@ func (l *LimitedKeyspace) Run(round int) (finish func()) {
 		for written := 0; padding > 0 && written < 3*LimitedQuota/2; written += padding {
 			c.until("a writer with few keys is accepted", acceptedWithin, func() error { return l.write(c, padding) })
 		}
-		c.until("the oldest revision is found", Patience, func() error { return l.findOldest(c) })
+		c.until("the oldest revision is found", WaitTimeout, func() error { return l.findOldest(c) })
 		l.k.check(c, nil)
 	}
 }
@@ -119,7 +119,7 @@ func (l *LimitedKeyspace) CheckHistoryAge(setClocks func(offset time.Duration), 
 	// The moment is long enough for the keyspace to look for old revisions, which it does ten times in a history age.
 	const moment = LimitedHistoryAge / 8
 	c := l.k.newClient(l.k.t.Context())
-	write := func() { c.until("a put succeeds", Patience, func() error { return l.write(c, 0) }) }
+	write := func() { c.until("a put succeeds", WaitTimeout, func() error { return l.write(c, 0) }) }
 	awaitCompaction := func() {
 		c.until("the old revisions are compacted", agedWithin, func() error {
 			if err := l.findOldest(c); err != nil || l.oldest == c.Revision() {

@@ -29,7 +29,7 @@ func lockKey() []byte { return slices.Concat(leasedKeys, []byte("lock")) }
 
 // mustGrant returns a new lease.
 func (c *etcdClient) mustGrant(ttl int64) (id int64) {
-	c.until("a lease is granted", Patience, func() error {
+	c.until("a lease is granted", WaitTimeout, func() error {
 		if id = c.grant(ttl); id == 0 {
 			return errors.New("the grant has failed")
 		}
@@ -40,7 +40,7 @@ func (c *etcdClient) mustGrant(ttl int64) (id int64) {
 
 // lock puts lockKey with a new lease, and returns the lease.
 func (c *etcdClient) lock() (id int64) {
-	c.until("a lock is taken", Patience, func() error {
+	c.until("a lock is taken", WaitTimeout, func() error {
 		id = c.mustGrant(lockTTL)
 		return c.put(lockKey(), id).Err
 	})
@@ -64,7 +64,7 @@ func (k *Keyspace) HoldLock(during string, disturb func()) {
 	time.Sleep(2 * renewalPause)
 	disturb()
 	time.Sleep(4 * renewalPause)
-	c.until("the lock is read", Patience, func() error {
+	c.until("the lock is read", WaitTimeout, func() error {
 		call := c.one("range", getOp(lockKey()))
 		if call.Err == nil && len(rangeOf(call).Kvs) == 0 {
 			k.t.Fatalf("the %s: lease %d of %d s has ended during %s, although it was being renewed", k.name, id, lockTTL, during)
@@ -128,11 +128,11 @@ func (k *Keyspace) AbandonLockOnFullDisks(fill func()) {
 		return nil
 	}
 	fill()
-	c.until("puts are refused for lack of space", Patience, func() error {
+	c.until("puts are refused for lack of space", WaitTimeout, func() error {
 		c.renew(id)
 		return refused()
 	})
 	c.awaitExpiry(lockEndsWithin, func(lease int64) bool { return lease == id })
-	c.until("puts are still refused", Patience, refused)
+	c.until("puts are still refused", WaitTimeout, refused)
 	k.count("lock abandoned on full disks", true)
 }

@@ -79,7 +79,7 @@ func (c *etcdClient) follow(w *etcdWatcher) {
 // catchUp returns once a watcher has covered all revisions that clients have seen.
 func (c *etcdClient) catchUp(w *etcdWatcher) {
 	goal := c.Revision()
-	c.until("a watcher catches up", Patience, func() error { return c.watchThrough(w, goal) })
+	c.until("a watcher catches up", WaitTimeout, func() error { return c.watchThrough(w, goal) })
 }
 
 // watchThrough makes one attempt to let a watcher cover a revision.

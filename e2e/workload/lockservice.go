@@ -44,7 +44,7 @@ func (l *LockService) Run() (finish func()) {
 	return func() {
 		clients.stop()
 		c := l.k.newClient(l.k.t.Context())
-		c.until("the lock is taken", Patience, func() error { return c.contend(8) })
+		c.until("the lock is taken", WaitTimeout, func() error { return c.contend(8) })
 	}
 }
 

@@ -33,10 +33,10 @@ type longSnapshot struct {
 
 func (s *longSnapshots) workload(lists *appendLists) clientSet {
 	return clientSet{
-		name:    "long snapshots",
-		beat:    730 * time.Millisecond,
-		clients: []func(*txnClient){func(c *txnClient) { s.step(c, lists) }},
-		work:    []string{"long snapshot: read again"},
+		name:     "long snapshots",
+		interval: 730 * time.Millisecond,
+		clients:  []func(*txnClient){func(c *txnClient) { s.step(c, lists) }},
+		work:     []string{"long snapshot: read again"},
 	}
 }
 

@@ -22,9 +22,9 @@ func RequirePassword(t testing.TB, connect func(*rand.Rand) grpc.ClientConnInter
 // enableAuthentication adds root and other users first.
 func (c *etcdClient) enableAuthentication(others ...string) {
 	for _, name := range append(others, rootUser) {
-		c.until("the user "+name+" is added", Patience, func() error { return c.addUser(name) })
+		c.until("the user "+name+" is added", WaitTimeout, func() error { return c.addUser(name) })
 	}
-	c.until("authentication is enabled", Patience, func() error {
+	c.until("authentication is enabled", WaitTimeout, func() error {
 		_, err := etcdpb.NewAuthClient(c.conn).AuthEnable(c.ctx, &etcdpb.AuthEnableRequest{})
 		return unless(err, etcdpb.ErrUserEmpty) // an earlier attempt has enabled it
 	})

@@ -378,7 +378,7 @@ func (l *Registers) Probe(why string, limit time.Duration) time.Duration {
 	for shard := range l.Shards {
 		wg.Go(func() {
 			c := &registerClient{Registers: l, id: shard}
-			for try := 0; ; try++ {
+			for attempt := 0; ; attempt++ {
 				one, stop := context.WithTimeout(ctx, time.Second)
 				err := c.putInLedger(one, shard)
 				stop()
@@ -386,7 +386,7 @@ func (l *Registers) Probe(why string, limit time.Duration) time.Duration {
 					return
 				}
 				if ctx.Err() != nil {
-					errs[shard] = fmt.Errorf("shard %d: %d writes failed, the last: %w", shard, try+1, err)
+					errs[shard] = fmt.Errorf("shard %d: %d writes failed, the last: %w", shard, attempt+1, err)
 					return
 				}
 			}

@@ -36,7 +36,7 @@ func singleKeyWorkload(round int, watches, staleReads bool) clientSet {
 	s := &singleKeys{counter: keys[0], journal: keys[1], sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{},
 		written: map[int64]uint64{}}
 	w := clientSet{
-		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit},
+		name: "single keys", interval: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit},
 		work: []string{"single keys: add", "single keys: append", "single keys: touch", "single keys: get"},
 	}
 	if watches {

@@ -29,8 +29,8 @@ type stampedLog struct {
 }
 
 type logPut struct {
-	key, value   string
-	call, answer time.Duration
+	key, value     string
+	call, response time.Duration
 }
 
 // countedPut begins the value of a row that was put together with that value of the counter.
@@ -42,10 +42,10 @@ func (g *stampedLog) counterKey() []byte { return fmt.Appendf(nil, "00/log/%d", 
 func (g *stampedLog) workload() clientSet {
 	g.mu.seen = map[int][]string{}
 	return clientSet{
-		name:    "index", // it shares that pace
-		beat:    590 * time.Millisecond,
-		clients: []func(*txnClient){g.put, g.put, g.put, g.follow, g.follow},
-		work:    []string{"log: put", "log: batch", "log: update", "log: follow"},
+		name:     "index", // it shares that pace
+		interval: 590 * time.Millisecond,
+		clients:  []func(*txnClient){g.put, g.put, g.put, g.follow, g.follow},
+		work:     []string{"log: put", "log: batch", "log: update", "log: follow"},
 	}
 }
 
@@ -108,7 +108,7 @@ func (g *stampedLog) record(c *txnClient, op string, write func(ctx context.Cont
 		if out.Applied {
 			key = out.StampedKeys()[0]
 		}
-		p.key, p.answer = string(key), c.load.now()
+		p.key, p.response = string(key), c.load.now()
 		return err
 	})
 	if outcome == history.Committed {
@@ -193,8 +193,8 @@ func (g *stampedLog) judge(ctx context.Context, db *client.DB) error {
 		switch {
 		case values[p.key] != p.value:
 			return fmt.Errorf("log: %q was acknowledged with %q, but has %q", p.key, p.value, values[p.key])
-		case p.answer < latest.call:
-			return fmt.Errorf("log: %s was acknowledged at %s, but the lower key %s was put at %s", p.key, p.answer, latest.key, latest.call)
+		case p.response < latest.call:
+			return fmt.Errorf("log: %s was acknowledged at %s, but the lower key %s was put at %s", p.key, p.response, latest.key, latest.call)
 		case p.call > latest.call:
 			latest = p
 		}

@@ -297,10 +297,10 @@ func createWatch(ctx context.Context, conn grpc.ClientConnInterface, r *etcdpb.W
 func (w *Tenants) Check() {
 	c := w.k.newClient(w.k.t.Context())
 	for _, g := range w.recent(6) {
-		c.until("a request below "+g.prefix+" is allowed or denied", Patience, func() error { return w.use(c, g.user, g) })
+		c.until("a request below "+g.prefix+" is allowed or denied", WaitTimeout, func() error { return w.use(c, g.user, g) })
 	}
 	var all *etcdpb.RangeResponse
-	c.until("root reads all keys", Patience, func() error {
+	c.until("root reads all keys", WaitTimeout, func() error {
 		return w.as(c, rootUser, "a range of all keys", nil, func(ctx context.Context) (err error) {
 			all, err = etcdpb.NewKVClient(c.conn).Range(ctx, &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys})
 			return err

@@ -22,8 +22,8 @@ import (
 type clientSet struct {
 	name string // for the Pacer
 	// All its clients start an operation at each beat. So they contend, although they leave the processor idle most of the time.
-	beat    time.Duration
-	clients []func(*txnClient)
+	interval time.Duration
+	clients  []func(*txnClient)
 	// work names the operations that have to succeed in each round. The first has to succeed after each fault.
 	work []string
 }
@@ -68,7 +68,7 @@ func NewTransactions(t testing.TB, db, bare *client.DB, seed uint64) *Transactio
 	t.Helper()
 	l := &Transactions{t: t, db: db, bare: bare, seed: seed, clock: newStopwatch()}
 	l.mu.counts, l.mu.lastOK = map[string]map[string]int{}, map[string]time.Duration{}
-	ctx, cancel := context.WithTimeout(t.Context(), Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), WaitTimeout)
 	defer cancel()
 	if err := openAccounts(ctx, l.db); err != nil {
 		t.Fatalf("open the accounts: %v", err)
@@ -113,7 +113,7 @@ func (l *Transactions) Run(round int) (finish func()) {
 				c.db = l.bare
 			}
 			clients.Go(func() {
-				for c.turn = i; c.awaitBeat(ctx, &w); c.turn++ {
+				for c.turn = i; c.awaitInterval(ctx, &w); c.turn++ {
 					step(c)
 				}
 			})
@@ -129,14 +129,14 @@ func (l *Transactions) Run(round int) (finish func()) {
 }
 
 // AfterFault waits until every workload has gone on since a fault was mended.
-func (l *Transactions) AfterFault(name string, mended time.Time) {
+func (l *Transactions) AfterFault(name string, healed time.Time) {
 	l.t.Helper()
 	var work []string
 	for _, w := range l.workloads {
 		work = append(work, w.work[0])
 	}
 	l.snapshots.faults.Add(1)
-	l.waitFor("after: "+name, mended.Sub(l.clock.start), work)
+	l.waitFor("after: "+name, healed.Sub(l.clock.start), work)
 }
 
 // waitFor waits until each of the operations has succeeded in a call since from.
@@ -157,7 +157,7 @@ func (l *Transactions) waitFor(when string, from time.Duration, ops []string) {
 // judge checks what the clients of a round have left behind, and the history of its lists.
 func (l *Transactions) judge(round int) {
 	l.t.Helper()
-	ctx, cancel := context.WithTimeout(l.t.Context(), Patience)
+	ctx, cancel := context.WithTimeout(l.t.Context(), WaitTimeout)
 	defer cancel()
 	var last history.Txn
 	err := l.db.View(ctx, func(tx *client.Txn) error {
@@ -221,13 +221,13 @@ type txnClient struct {
 	turn int // rises with each beat; a client takes its kinds of operations in turn
 }
 
-// awaitBeat reports whether the client is to go on. A random delay lets it meet the others at any of their steps,
+// awaitInterval reports whether the client is to go on. A random delay lets it meet the others at any of their steps,
 // on a quick machine as on a slow one.
-func (c *txnClient) awaitBeat(ctx context.Context, w *clientSet) bool {
+func (c *txnClient) awaitInterval(ctx context.Context, w *clientSet) bool {
 	if c.load.Pace != nil {
 		return c.load.Pace.wait(ctx, w.name) && !c.load.t.Failed()
 	}
-	delay := w.beat - c.load.now()%w.beat + c.upTo(time.Millisecond<<c.rnd.IntN(7))
+	delay := w.interval - c.load.now()%w.interval + c.upTo(time.Millisecond<<c.rnd.IntN(7))
 	return ctxutil.Sleep(ctx, delay) && !c.load.t.Failed()
 }
 

@@ -28,10 +28,10 @@ const (
 
 func indexWorkload() clientSet {
 	return clientSet{
-		name:    "index",
-		beat:    670 * time.Millisecond,
-		clients: []func(*txnClient){changeIndex, changeIndex, changeIndex, viewIndex},
-		work:    []string{"index: view", "index: claim", "index: rename", "index: release", "index: delete range"},
+		name:     "index",
+		interval: 670 * time.Millisecond,
+		clients:  []func(*txnClient){changeIndex, changeIndex, changeIndex, viewIndex},
+		work:     []string{"index: view", "index: claim", "index: rename", "index: release", "index: delete range"},
 	}
 }
 

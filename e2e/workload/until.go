@@ -11,13 +11,13 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Patience is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
-const Patience = 90 * time.Second
+// WaitTimeout is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
+const WaitTimeout = 90 * time.Second
 
 // Until repeats try, each for at most 5 s, until it succeeds, patience is over or ctx ends; it returns try's last
 // error.
-func Until(ctx context.Context, patience time.Duration, try func(ctx context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func Until(ctx context.Context, timeout time.Duration, try func(ctx context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var last error
 	for {
@@ -31,7 +31,7 @@ func Until(ctx context.Context, patience time.Duration, try func(ctx context.Con
 			last = err
 		}
 		if !ctxutil.Sleep(ctx, 50*time.Millisecond) {
-			return fmt.Errorf("not within %s: %w", patience, last)
+			return fmt.Errorf("not within %s: %w", timeout, last)
 		}
 	}
 }
@@ -39,7 +39,7 @@ func Until(ctx context.Context, patience time.Duration, try func(ctx context.Con
 // MustUntil repeats try until it succeeds; the test fails after Patience.
 func MustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
 	t.Helper()
-	if err := Until(t.Context(), Patience, try); err != nil {
+	if err := Until(t.Context(), WaitTimeout, try); err != nil {
 		t.Fatalf("%s: %v", what, err)
 	}
 }

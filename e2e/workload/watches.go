@@ -35,7 +35,7 @@ func (l *Transactions) watchWorkload(round int) (_ clientSet, judge func()) {
 	}
 	catchUp := func(c *txnClient) { c.read("watch: catch up", load.CatchUp) }
 	judge = func() {
-		ctx, cancel := context.WithTimeout(l.t.Context(), Patience)
+		ctx, cancel := context.WithTimeout(l.t.Context(), WaitTimeout)
 		defer cancel()
 		err := load.CatchUp(ctx)
 		stopSteady()
@@ -50,8 +50,8 @@ func (l *Transactions) watchWorkload(round int) (_ clientSet, judge func()) {
 			load.Count(client.EventMark), load.Count(client.EventReset))
 	}
 	return clientSet{
-		name: "watches",
-		beat: 200 * time.Millisecond, clients: []func(*txnClient){write, write, catchUp}, work: []string{"watch: catch up", "watch: write"},
+		name:     "watches",
+		interval: 200 * time.Millisecond, clients: []func(*txnClient){write, write, catchUp}, work: []string{"watch: catch up", "watch: write"},
 	}, judge
 }
 

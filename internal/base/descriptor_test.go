@@ -106,7 +106,7 @@ func TestCloneIsDeep(t *testing.T) {
 func TestValidateNamesTheField(t *testing.T) {
 	cases := []struct {
 		name string
-		mend func(*Descriptor)
+		edit func(*Descriptor)
 		want string // empty: valid
 	}{
 		{"valid", func(*Descriptor) {}, ""},
@@ -140,7 +140,7 @@ func TestValidateNamesTheField(t *testing.T) {
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			d := sample()
-			c.mend(d)
+			c.edit(d)
 			err := d.Validate()
 			if c.want == "" {
 				if err != nil {

@@ -109,7 +109,7 @@ func TestTheLastColumnOfAWideTableIsBroken(t *testing.T) {
 	}
 }
 
-func TestSlipsAreMendedAndFailuresOfJSONAreJSON(t *testing.T) {
+func TestSlipsAreCorrectedAndFailuresOfJSONAreJSON(t *testing.T) {
 	for args, want := range map[string]string{
 		"stauts":               "tool: unknown command \"stauts\" for \"tool\"\nDid you mean `tool status`?",
 		"xyz":                  "tool: unknown command \"xyz\" for \"tool\"\n`tool --help` lists",

@@ -49,7 +49,7 @@ func (s *Screen) Draw(lines []string) error {
 	width := s.Width()
 	s.drawn = s.drawn[:0]
 	for _, l := range lines {
-		l = Cut(l, width)
+		l = Truncate(l, width)
 		s.drawn = append(s.drawn, utf8.RuneCountInString(l))
 		b.WriteString("\r" + l + "\x1b[K\n")
 	}
@@ -67,8 +67,8 @@ func (s *Screen) rows() int {
 	return n
 }
 
-// Cut shortens a line to width columns and replaces what could move the cursor.
-func Cut(line string, width int) string {
+// Truncate shortens a line to width columns and replaces what could move the cursor.
+func Truncate(line string, width int) string {
 	line = strings.Map(func(r rune) rune {
 		if !unicode.IsPrint(r) {
 			return '?'

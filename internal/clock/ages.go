@@ -125,14 +125,14 @@ func (t Timeline) LastOlder(age time.Duration, r Records) (int64, error) {
 	cutoff := now - int64((age+time.Second-1)/time.Second)
 	var foundAt *int64 // the timestamp of found, once the search has read it
 	for low, high, next := found, r.Last+1, found+1; high-low > 1; next = low + (high-low)/2 {
-		stamp, err := r.Timestamp(next)
+		timestamp, err := r.Timestamp(next)
 		switch {
 		case err != nil:
 			return r.After, err
-		case stamp > now:
+		case timestamp > now:
 			low = next
-		case stamp < cutoff && (foundAt == nil || stamp >= *foundAt):
-			low, found, foundAt = next, next, &stamp
+		case timestamp < cutoff && (foundAt == nil || timestamp >= *foundAt):
+			low, found, foundAt = next, next, &timestamp
 		default:
 			high = next
 		}

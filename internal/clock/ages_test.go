@@ -36,8 +36,8 @@ func TestATimekeeperConfirmsAnAgeOnlyAfterASteadyRun(t *testing.T) {
 	}
 }
 
-func recordsOf(stamps []int64, after, inherited int64) Records {
-	return Records{After: after, Last: int64(len(stamps)), Inherited: inherited, Timestamp: func(n int64) (int64, error) { return stamps[n-1], nil }}
+func recordsOf(timestamps []int64, after, inherited int64) Records {
+	return Records{After: after, Last: int64(len(timestamps)), Inherited: inherited, Timestamp: func(n int64) (int64, error) { return timestamps[n-1], nil }}
 }
 
 // Writers with wrong and jumping clocks take turns. No record may expire early, and none may stay for ever.
@@ -47,7 +47,7 @@ func TestATimelineAgesRecordsUnderAnyClocks(t *testing.T) {
 	for seed := range uint64(200) {
 		rng, c := rand.New(rand.NewPCG(seed, 0)), &setClock{}
 		timeline := NewTimeline(c)
-		var stamps []int64
+		var timestamps []int64
 		var written []time.Duration
 		var expired, inherited int64
 		var resumed time.Duration
@@ -56,11 +56,11 @@ func TestATimelineAgesRecordsUnderAnyClocks(t *testing.T) {
 			if rng.IntN(20) == 0 {
 				c.offset = offsets[rng.IntN(len(offsets))]
 			}
-			if n := len(stamps); n > 0 && rng.IntN(50) == 0 {
-				timeline, inherited, resumed = ResumeTimeline(c, stamps[n-1]), int64(n), c.boot
+			if n := len(timestamps); n > 0 && rng.IntN(50) == 0 {
+				timeline, inherited, resumed = ResumeTimeline(c, timestamps[n-1]), int64(n), c.boot
 			}
-			stamps, written = append(stamps, timeline.Now()), append(written, c.boot)
-			expired, _ = timeline.LastOlder(age, recordsOf(stamps, expired, inherited))
+			timestamps, written = append(timestamps, timeline.Now()), append(written, c.boot)
+			expired, _ = timeline.LastOlder(age, recordsOf(timestamps, expired, inherited))
 			if expired > 0 && c.boot-written[expired-1] < age {
 				t.Fatalf("seed %d: a record has expired at the age of %s", seed, c.boot-written[expired-1])
 			}
@@ -74,8 +74,8 @@ func TestATimelineAgesRecordsUnderAnyClocks(t *testing.T) {
 func TestATimelineCopesWithTheTimestampsOfWrongClocks(t *testing.T) {
 	const now, far = 2e9, 1e7
 	for name, c := range map[string]struct {
-		stamps []int64
-		want   int64
+		timestamps []int64
+		want       int64
 	}{
 		"none old":           {[]int64{now - 9, now - 5, now}, 0},
 		"some old":           {[]int64{now - 90, now - 70, now - 60, now}, 2},
@@ -84,13 +84,13 @@ func TestATimelineCopesWithTheTimestampsOfWrongClocks(t *testing.T) {
 		"behind in between":  {[]int64{now - 90, now - 9, now - far, now - far, now}, 1},
 		"behind after young": {[]int64{now - 9, now - far, now - far, now}, 0},
 	} {
-		clock, n := &setClock{}, int64(len(c.stamps))
-		timeline := ResumeTimeline(clock, c.stamps[n-1])
-		if got, err := timeline.LastOlder(time.Minute, recordsOf(c.stamps, 0, n)); got != c.want || err != nil {
+		clock, n := &setClock{}, int64(len(c.timestamps))
+		timeline := ResumeTimeline(clock, c.timestamps[n-1])
+		if got, err := timeline.LastOlder(time.Minute, recordsOf(c.timestamps, 0, n)); got != c.want || err != nil {
 			t.Errorf("%s: the last old record is %d, want %d: %v", name, got, c.want, err)
 		}
 		clock.boot += time.Minute
-		if got, err := timeline.LastOlder(time.Minute, recordsOf(c.stamps, 0, n)); got != n || err != nil {
+		if got, err := timeline.LastOlder(time.Minute, recordsOf(c.timestamps, 0, n)); got != n || err != nil {
 			t.Errorf("%s: a minute later, the last old record is %d, want %d: %v", name, got, n, err)
 		}
 	}

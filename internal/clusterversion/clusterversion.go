@@ -102,8 +102,8 @@ var Own = Range{Oldest, Latest}
 
 func (r Range) known() Range { return Range{max(r.Least, V1), max(r.Greatest, V1)} }
 
-// Speaks reports whether v is in the range.
-func (r Range) Speaks(v Version) bool {
+// Supports reports whether v is in the range.
+func (r Range) Supports(v Version) bool {
 	r = r.known()
 	return r.Least <= v && v <= r.Greatest
 }
@@ -118,7 +118,7 @@ func (r Range) String() string {
 
 // Check says what to do if who does not speak the version that a cluster has reached.
 func (r Range) Check(who string, cluster Version) error {
-	if r.Speaks(cluster) {
+	if r.Supports(cluster) {
 		return nil
 	}
 	do := "upgrade that node to a newer release"

@@ -30,7 +30,7 @@ import (
 )
 
 const (
-	maxAnswerBytes = 64 << 20
+	maxResponseBytes = 64 << 20
 	// leaseCalls is how many leases are asked about or granted at the same time.
 	leaseCalls = 32
 	// firstPause is the pause before a failed call is first repeated.
@@ -103,9 +103,9 @@ func (cfg *Config) dial(address string, secure *tls.Config) (*grpc.ClientConn, e
 	reconnect := backoff.DefaultConfig
 	reconnect.MaxDelay = reconnect.BaseDelay
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(creds), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswerBytes)),
+		grpc.WithTransportCredentials(creds), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
 		// Changes that wait in this window are safe from a compaction, unlike those that etcd could not send yet.
-		grpc.WithStaticStreamWindowSize(maxAnswerBytes), grpc.WithStaticConnWindowSize(maxAnswerBytes),
+		grpc.WithStaticStreamWindowSize(maxResponseBytes), grpc.WithStaticConnWindowSize(maxResponseBytes),
 		// With gRPC's defaults, a long outage would be followed by two more minutes without a connection, and a dead one would be kept.
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 2 * cfg.Timeout}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: max(pingAfter, cfg.Timeout)}),
@@ -187,7 +187,7 @@ func (c *Client) call(ctx context.Context, method string, req any, resp response
 			c.token.Store(nil)
 		case errors.Is(err, pb.ErrUserEmpty) && c.cfg.User != "": // authentication was enabled after the login
 			c.token.Store(nil)
-		case unanswered(err) && (c.cluster.Load() != 0 || attempts < len(c.conns)):
+		case gotNoResponse(err) && (c.cluster.Load() != 0 || attempts < len(c.conns)):
 			c.current.CompareAndSwap(at, (at+1)%int64(len(c.conns)))
 		default:
 			return cmp.Or(ctx.Err(), err)
@@ -221,8 +221,8 @@ func (c *Client) checkCluster(resp response) error {
 	return nil
 }
 
-// unanswered reports whether another member may serve a call that has failed.
-func unanswered(err error) bool {
+// gotNoResponse reports whether another member may serve a call that has failed.
+func gotNoResponse(err error) bool {
 	return status.Code(err) == codes.Unavailable || status.Code(err) == codes.DeadlineExceeded || isFromLearner(err)
 }
 
@@ -243,7 +243,7 @@ func mayPass(err error) bool {
 	case codes.Canceled, codes.Internal, codes.Unknown:
 		return true
 	}
-	return unanswered(err) || errors.Is(err, pb.ErrTooManyRequests) || isStaleLogin(err.Error())
+	return gotNoResponse(err) || errors.Is(err, pb.ErrTooManyRequests) || isStaleLogin(err.Error())
 }
 
 func (c *Client) attempt(ctx context.Context, conn *grpc.ClientConn, method string, req, resp any) error {
@@ -290,7 +290,7 @@ func (c *Client) explain(err error) error {
 			"Set --etcd-cacert to the CA of etcd's certificate. The certificate must be valid for the host in the URL."
 	case strings.Contains(text, "connection refused"):
 		code, next = cli.ExitUnreachable, "Is etcd running there? `etcdctl member list` shows the client URLs."
-	case unanswered(err):
+	case gotNoResponse(err):
 		code, next = cli.ExitUnreachable, "Check whether the URL needs http:// or https://, and whether etcd requires "+
 			"--etcd-cert and --etcd-key. To wait longer, raise --etcd-timeout."
 	}
@@ -298,7 +298,7 @@ func (c *Client) explain(err error) error {
 		text = "the proxy refuses to connect (status " + refusal[1] + ")"
 	}
 	fromEtcd := strings.HasPrefix(st.Message(), "etcdserver: ")
-	if advice := c.proxyAdvice(); advice != "" && unanswered(err) && !fromEtcd {
+	if advice := c.proxyAdvice(); advice != "" && gotNoResponse(err) && !fromEtcd {
 		switch {
 		case strings.Contains(text, "tls:"): // the proxy has connected, so the other advice still applies
 			next = advice + "\n" + next

@@ -81,7 +81,7 @@ func (c *Client) read(ctx context.Context, req *pb.RangeRequest) (*pb.RangeRespo
 	for {
 		var resp pb.RangeResponse
 		switch err := c.call(ctx, pb.KV_Range_FullMethodName, req, &resp); {
-		case status.Code(err) == codes.ResourceExhausted && req.Limit > 1: // over maxAnswerBytes
+		case status.Code(err) == codes.ResourceExhausted && req.Limit > 1: // over maxResponseBytes
 			req.Limit = max(1, req.Limit/16)
 		case errors.Is(err, pb.ErrCompacted):
 			return nil, fmt.Errorf("read revision %d: %w", req.Revision, ErrCompacted)

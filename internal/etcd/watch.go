@@ -76,7 +76,7 @@ func (w *watch) retry(ctx context.Context, use func() error) error {
 			return nil
 		}
 		w.close()
-		if !unanswered(err) || time.Now().After(end) || !ctxutil.Sleep(ctx, pauses.Next()) {
+		if !gotNoResponse(err) || time.Now().After(end) || !ctxutil.Sleep(ctx, pauses.Next()) {
 			return cmp.Or(ctx.Err(), w.c.explain(err))
 		}
 	}

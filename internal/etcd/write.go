@@ -71,7 +71,7 @@ func (w *Writer) Flush(ctx context.Context) error {
 // write stores rows, in halves if this etcd has lower limits than the defaults.
 func (w *Writer) write(ctx context.Context, rows []pendingRow) error {
 	err := w.commit(ctx, rows)
-	for try := 0; errors.Is(err, pb.ErrLeaseNotFound) && try < 5; try++ { // one has ended since it was granted
+	for attempt := 0; errors.Is(err, pb.ErrLeaseNotFound) && attempt < 5; attempt++ { // one has ended since it was granted
 		for _, row := range rows {
 			delete(w.leases, row.end)
 		}

@@ -27,10 +27,10 @@ const (
 
 // Position is how far a reader has come with some keys. It means the same at every replica, and after splits and merges.
 type Position struct {
-	Phase Phase
-	Stamp uint64 // it has the changes that were applied up to this stamp, and no others
-	Mark  uint64 // no change with a version up to this one will follow
-	Epoch uint64 // Epoch.Version of the shard; 0: not known
+	Phase     Phase
+	Timestamp uint64 // it has the changes that were applied up to this stamp, and no others
+	Mark      uint64 // no change with a version up to this one will follow
+	Epoch     uint64 // Epoch.Version of the shard; 0: not known
 }
 
 // Cursor is the positions of a reader.
@@ -55,7 +55,7 @@ func (c Cursor) Encode() []byte {
 	for _, p := range c.Positions {
 		b = appendBytes(appendBytes(b, p.Start), p.End)
 		epoch := uint64(c.Origin)<<originShift | p.Value.Epoch
-		for _, n := range [...]uint64{uint64(p.Value.Phase), p.Value.Stamp, p.Value.Stamp - p.Value.Mark, epoch} {
+		for _, n := range [...]uint64{uint64(p.Value.Phase), p.Value.Timestamp, p.Value.Timestamp - p.Value.Mark, epoch} {
 			b = binary.AppendUvarint(b, n)
 		}
 	}
@@ -73,8 +73,8 @@ func DecodeCursor(b []byte) (c Cursor, err error) {
 	}
 	d := wire.Reader{Rest: b[1+copy(c.Cluster[:], b[1:]) : body]}
 	for last := ""; len(d.Rest) > 0; {
-		start, end, phase, stamp := string(d.Bytes()), string(d.Bytes()), d.Uvarint(), d.Uvarint()
-		p := Position{Phase: Phase(phase), Stamp: stamp, Mark: stamp - d.Uvarint(), Epoch: d.Uvarint()}
+		start, end, phase, timestamp := string(d.Bytes()), string(d.Bytes()), d.Uvarint(), d.Uvarint()
+		p := Position{Phase: Phase(phase), Timestamp: timestamp, Mark: timestamp - d.Uvarint(), Epoch: d.Uvarint()}
 		if d.Err != nil || start < last || start >= end || phase > uint64(Following) {
 			return Cursor{}, ErrMalformed
 		}

@@ -23,12 +23,12 @@ const (
 
 // Event is a row or a change.
 type Event struct {
-	Kind    Kind
-	Key     []byte
-	Value   []byte // of DeleteRange and Reset: the exclusive end
-	Version uint64
-	Stamp   uint64 // of the shard when it applied the change; at least Version
-	Expiry  uint64
+	Kind      Kind
+	Key       []byte
+	Value     []byte // of DeleteRange and Reset: the exclusive end
+	Version   uint64
+	Timestamp uint64 // of the shard when it applied the change; at least Version
+	Expiry    uint64
 }
 
 // ErrMalformed says that bytes are no event or cursor.
@@ -40,7 +40,7 @@ func (e *Event) Append(b []byte) []byte { return append(e.AppendHead(b), e.Value
 // AppendHead appends the encoded event up to the bytes of its value, which come last.
 func (e *Event) AppendHead(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(append(b, byte(e.Kind)), e.Version)
-	b = binary.AppendUvarint(b, e.Stamp-e.Version)
+	b = binary.AppendUvarint(b, e.Timestamp-e.Version)
 	b = binary.AppendUvarint(b, e.Expiry)
 	return binary.AppendUvarint(appendBytes(b, e.Key), uint64(len(e.Value)))
 }
@@ -48,7 +48,7 @@ func (e *Event) AppendHead(b []byte) []byte {
 // Size returns the bytes that Append appends.
 func (e *Event) Size() int {
 	number := func(n uint64) int { return (bits.Len64(n|1) + 6) / 7 }
-	return 9 + number(e.Stamp-e.Version) + number(e.Expiry) + number(uint64(len(e.Key))) + len(e.Key) + number(uint64(len(e.Value))) + len(e.Value)
+	return 9 + number(e.Timestamp-e.Version) + number(e.Expiry) + number(uint64(len(e.Key))) + len(e.Key) + number(uint64(len(e.Value))) + len(e.Value)
 }
 
 // Decode reads the first event of b and returns the rest. The event points into b.
@@ -57,7 +57,7 @@ func (e *Event) Decode(b []byte) (rest []byte, err error) {
 	if !l.Locate(b) {
 		return nil, ErrMalformed
 	}
-	e.Kind, e.Version, e.Stamp, e.Expiry = l.Kind, l.Version, l.Stamp, l.Expiry
+	e.Kind, e.Version, e.Timestamp, e.Expiry = l.Kind, l.Version, l.Timestamp, l.Expiry
 	e.Key, e.Value = b[l.Key:l.KeyEnd:l.KeyEnd], b[l.Value:l.End:l.End]
 	return b[l.End:], nil
 }
@@ -65,9 +65,9 @@ func (e *Event) Decode(b []byte) (rest []byte, err error) {
 // Layout is an encoded event with places for its key and value. It has no pointers: a client that takes millions of events a
 // second collects garbage most of the time, and then each pointer that is stored goes through a barrier.
 type Layout struct {
-	Kind                    Kind
-	Version, Stamp, Expiry  uint64
-	Key, KeyEnd, Value, End int
+	Kind                       Kind
+	Version, Timestamp, Expiry uint64
+	Key, KeyEnd, Value, End    int
 }
 
 // Locate is Decode for those who cut key and value out themselves. It returns false if b is malformed.
@@ -87,7 +87,7 @@ func (l *Layout) Locate(b []byte) bool {
 	if value > len(b) || n > uint64(len(b)-value) || kind < Put || kind > Reset || n == 0 && kind.IsRange() {
 		return false
 	}
-	l.Kind, l.Version, l.Stamp, l.Expiry = kind, version, version+ahead, expiry
+	l.Kind, l.Version, l.Timestamp, l.Expiry = kind, version, version+ahead, expiry
 	l.Key, l.KeyEnd, l.Value, l.End = key, keyEnd, value, value+int(n)
 	return true
 }

@@ -53,9 +53,9 @@ func TestCollapseKeepsTheLastChangeOfEachKeyAndVersion(t *testing.T) {
 }
 
 func samples() (*Event, Cursor) {
-	return &Event{Kind: Put, Key: []byte("key"), Value: []byte("value"), Version: 300, Stamp: 302, Expiry: 900},
+	return &Event{Kind: Put, Key: []byte("key"), Value: []byte("value"), Version: 300, Timestamp: 302, Expiry: 900},
 		Cursor{Cluster: base.ClusterID{1}, Positions: Map[Position]{
-			{"a", "b", Position{Phase: Following, Stamp: 302, Mark: 299, Epoch: 4}},
+			{"a", "b", Position{Phase: Following, Timestamp: 302, Mark: 299, Epoch: 4}},
 			{"b", "c", Position{Phase: NeedsStart, Mark: math.MaxUint64}},
 		}}
 }

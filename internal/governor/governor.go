@@ -264,7 +264,7 @@ func (g *Governor) slowdownLocked(k Kind, now time.Duration) (float64, Cause) {
 		last = CPU
 	}
 	slowdown, cause := g.worstLocked(last, now)
-	return slowdown * g.patienceLocked(k), cause
+	return slowdown * g.slowdownShareLocked(k), cause
 }
 
 // worstLocked returns the largest slowdown of the causes up to last, apart from Compactions.

@@ -56,8 +56,8 @@ func (g *Governor) SetCost(k Kind, cost float64) {
 	g.mu.work[k].cost = cost
 }
 
-// patienceLocked returns how much of the usual slowdown applies to a kind of work, from 1 down to 0.
-func (g *Governor) patienceLocked(k Kind) float64 {
+// slowdownShareLocked returns how much of the usual slowdown applies to a kind of work, from 1 down to 0.
+func (g *Governor) slowdownShareLocked(k Kind) float64 {
 	w := &g.mu.work[k]
 	cost := w.cost
 	if k == Repair {

@@ -293,16 +293,16 @@ func (l *large) close() {
 	l.taken, l.closed = nil, true
 }
 
-// answers follows what the server sends, for the one thing that is of interest: where requests end, with an answer, or
+// responses follows what the server sends, for the one thing that is of interest: where requests end, with an answer, or
 // because the server gives them up while the client still sends.
-type answers struct {
+type responses struct {
 	head [frameHeader]byte
 	have int
 	left int
 	held []byte // see reword
 }
 
-func (a *answers) scan(b []byte, l *large) {
+func (a *responses) scan(b []byte, l *large) {
 	for len(b) > 0 {
 		if a.left > 0 {
 			n := min(a.left, len(b))

@@ -325,12 +325,12 @@ type conn struct {
 	inner net.Conn
 	other Other
 
-	frames   frames
-	answers  answers
-	large    large
-	isNode   atomic.Bool
-	wrote    atomic.Int64  // when the last bytes got away, in nanoseconds since born; of clients only
-	received atomic.Uint64 // bytes
+	frames    frames
+	responses responses
+	large     large
+	isNode    atomic.Bool
+	wrote     atomic.Int64  // when the last bytes got away, in nanoseconds since born; of clients only
+	received  atomic.Uint64 // bytes
 
 	once sync.Once
 	err  error
@@ -391,9 +391,9 @@ func (c *conn) Write(b []byte) (int, error) {
 	}
 	out := b
 	if c.large.hasRefused.Load() {
-		out = c.answers.reword(b, c.l.messages.refusal)
+		out = c.responses.reword(b, c.l.messages.refusal)
 	}
-	c.answers.scan(out, &c.large)
+	c.responses.scan(out, &c.large)
 	n, err := c.inner.Write(out)
 	c.wrote.Store(int64(time.Since(c.born)))
 	if err != nil {
@@ -430,8 +430,8 @@ func (c *conn) turnAway(stream uint32, path string, wait time.Duration) {
 		last := goAway
 		if why == nil {
 			c.l.turnedAway()
-		} else if answer := c.l.cfg.Accounts.Refused(why, stream, path); stream != 0 {
-			last = answer
+		} else if response := c.l.cfg.Accounts.Refused(why, stream, path); stream != 0 {
+			last = response
 		}
 		if err := c.Conn.SetWriteDeadline(time.Now().Add(wait)); err == nil && inner != nil {
 			_, _ = inner.Write(last) // it is closed in any case

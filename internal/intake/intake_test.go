@@ -270,7 +270,7 @@ func TestWhatTheServerGivesUpIsNotCounted(t *testing.T) {
 	if err := errors.Join(w.WriteSettings(), w.WriteData(1, false, make([]byte, 100)), w.WriteRSTStream(1, http2.ErrCodeCancel)); err != nil {
 		t.Fatal(err)
 	}
-	var a answers
+	var a responses
 	for b := out.Bytes(); len(b) > 0; b = b[min(5, len(b)):] {
 		a.scan(b[:min(5, len(b))], mine)
 	}
@@ -294,7 +294,7 @@ func TestAWholeRequestCountsUntilItIsAnswered(t *testing.T) {
 	w := http2.NewFramer(&out, nil)
 	header := http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0x88}, EndHeaders: true}
 	s.must(w.WriteHeaders(header))
-	var a answers
+	var a responses
 	if a.scan(out.Bytes(), mine); all.Used() == 0 {
 		t.Fatal("the beginning of an answer was taken for its end")
 	}

@@ -38,7 +38,7 @@ func payloadLength(head []byte) int { return int(head[0])<<16 | int(head[1])<<8 
 
 // reword returns the bytes to send in place of b, which must then go to scan. It does not modify b. It holds incomplete trailers back
 // until the next call, which delays nothing, because the client cannot use a part of them.
-func (a *answers) reword(b []byte, r rewording) []byte {
+func (a *responses) reword(b []byte, r rewording) []byte {
 	if len(a.held) > 0 {
 		b = append(a.held, b...)
 		a.held = nil

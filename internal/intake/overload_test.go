@@ -29,7 +29,7 @@ func TestOnlyRefusalsAreRewordedHoweverTheWritesAreCut(t *testing.T) {
 		s.must(s.framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: s.block.Bytes(), EndHeaders: true, EndStream: true}))
 	}
 	for before, cut := range []int{1 << 20, 1, 2, 3, 5, 8, 9, 10, 50, 100, 1000, 4096} {
-		var a answers
+		var a responses
 		var out bytes.Buffer
 		send := func(b []byte) {
 			a.scan(b, &large{})

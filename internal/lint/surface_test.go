@@ -13,7 +13,7 @@ var importable = []string{
 	// Another top-level folder uses each of these.
 	"backup", "backup/backups", "backup/restore",
 	"engine",
-	"keyspace", "keyspace/budget", "keyspace/catalog", "keyspace/manage", "keyspace/rows", "keyspace/spill", "keyspace/users",
+	"keyspace", "keyspace/budget", "keyspace/catalog", "keyspace/manage", "keyspace/rows", "keyspace/spool", "keyspace/users",
 	"placement", "placement/fitness", "placement/jobs", "placement/plan", "placement/recoveryplan", "placement/rules", "placement/stores",
 	"router", "router/mux",
 	"shard", "shard/apply", "shard/changelog", "shard/liveness",

@@ -69,7 +69,7 @@ type webConn struct {
 // Read implements net.Conn.
 func (c *webConn) Read(b []byte) (int, error) {
 	if c.inner == nil && c.failed == nil {
-		inner, who, err := c.l.t.greet(c.Conn, offer{protocols: []string{"http/1.1"}}, c.l.answerProbe, answerPlainHTTP)
+		inner, who, err := c.l.t.greet(c.Conn, offer{protocols: []string{"http/1.1"}}, c.l.respondToProbe, respondToPlainHTTP)
 		if err != nil {
 			c.failed = err
 		} else {
@@ -93,8 +93,8 @@ func (c *webConn) Write(b []byte) (int, error) {
 // maxPlainRequest bounds what is read of a request that the HTTP server does not get, in bytes.
 const maxPlainRequest = 8 << 10
 
-// answerProbe answers the first request of a plain connection if it is a probe. Otherwise it leaves the request to be read again.
-func (l *webListener) answerProbe(c *opening) bool {
+// respondToProbe answers the first request of a plain connection if it is a probe. Otherwise it leaves the request to be read again.
+func (l *webListener) respondToProbe(c *opening) bool {
 	var seen bytes.Buffer
 	r, err := http.ReadRequest(bufio.NewReader(io.TeeReader(io.LimitReader(c, maxPlainRequest), &seen)))
 	if err != nil || l.probes[r.URL.Path] == nil || r.Method != http.MethodGet && r.Method != http.MethodHead ||
@@ -107,8 +107,8 @@ func (l *webListener) answerProbe(c *opening) bool {
 	return true
 }
 
-// answerPlainHTTP tells a browser that the address begins with https.
-func answerPlainHTTP(c net.Conn) {
+// respondToPlainHTTP tells a browser that the address begins with https.
+func respondToPlainHTTP(c net.Conn) {
 	if _, err := c.Read(make([]byte, maxPlainRequest)); err != nil { // answered before it has sent all, it might not read the answer
 		return
 	}

@@ -38,7 +38,7 @@ func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
 		if t.Mode() != Off {
 			terms := offer{protocols: []string{"h2", "http/1.1"}, tls12: true, nameless: true}
-			c, who, err = t.greet(c, terms, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
+			c, who, err = t.greet(c, terms, (&webListener{probes: probes}).respondToProbe, respondToPlainMixed)
 			if err != nil {
 				return nil, intake.Other{}, err
 			}
@@ -75,10 +75,10 @@ func sniff(c net.Conn) (_ net.Conn, http2 bool, err error) {
 	return &opening{Conn: c, first: first[:n]}, string(first) == method, err
 }
 
-func answerPlainMixed(c net.Conn) {
+func respondToPlainMixed(c net.Conn) {
 	if c, http2, err := sniff(c); http2 {
-		answerPlain(c, needsHTTPS)
+		respondToPlain(c, needsHTTPS)
 	} else if err == nil {
-		answerPlainHTTP(c)
+		respondToPlainHTTP(c)
 	}
 }

@@ -17,9 +17,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// answerPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
+// respondToPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
 // cannot be served. Nothing that it sends is kept. The deadline of the connection ends it.
-func answerPlain(c net.Conn, why string) {
+func respondToPlain(c net.Conn, why string) {
 	preface := make([]byte, len(http2.ClientPreface))
 	if _, err := io.ReadFull(c, preface); err != nil || string(preface) != http2.ClientPreface {
 		return
@@ -47,7 +47,7 @@ func answerPlain(c net.Conn, why string) {
 				err = f.WritePing(true, frame.Data)
 			}
 		case *http2.MetaHeadersFrame:
-			_, err = c.Write(LastAnswer(frame.StreamID, refused))
+			_, err = c.Write(LastResponse(frame.StreamID, refused))
 		}
 		if err != nil {
 			return
@@ -55,9 +55,9 @@ func answerPlain(c net.Conn, why string) {
 	}
 }
 
-// LastAnswer returns the frames of HTTP/2 by which a request ends with the status of err, and its connection with it. They are
+// LastResponse returns the frames of HTTP/2 by which a request ends with the status of err, and its connection with it. They are
 // for connections that no gRPC server has answered on.
-func LastAnswer(stream uint32, err error) []byte {
+func LastResponse(stream uint32, err error) []byte {
 	s := status.Convert(err)
 	details, _ := proto.Marshal(s.Proto()) // a client without them has the code and the message
 	var out, block bytes.Buffer

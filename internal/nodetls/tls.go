@@ -286,7 +286,7 @@ type acceptor struct{ t *TLS }
 func (a acceptor) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	var who *rpc.AuthInfo
 	open := func(c net.Conn) (in net.Conn, other intake.Other, err error) {
-		if in, who, err = a.t.greet(c, offer{protocols: []string{"h2"}}, nil, func(c net.Conn) { answerPlain(c, rpc.NeedsTLS) }); err == nil {
+		if in, who, err = a.t.greet(c, offer{protocols: []string{"h2"}}, nil, func(c net.Conn) { respondToPlain(c, rpc.NeedsTLS) }); err == nil {
 			other = intake.Other{MayBeNode: !who.Encrypted || who.Node != 0, Principal: who.Principal}
 		}
 		return in, other, err

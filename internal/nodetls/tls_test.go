@@ -27,7 +27,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const patience = 30 * time.Second
+const waitTimeout = 30 * time.Second
 
 func tlsOf(t testing.TB, f pki.Files, mode Mode) *TLS {
 	t.Helper()
@@ -236,13 +236,13 @@ func TestASlowHandshakeEndsAndHoldsNobodyUp(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	addr, _ := beginSlowly(patience) // the timeout applies to the good handshake too
+	addr, _ := beginSlowly(waitTimeout) // the timeout applies to the good handshake too
 	if _, err := ask(t, addr, 0, opts); err != nil {
 		t.Errorf("beside slow ones: %v", err)
 	}
 	_, slow := beginSlowly(300 * time.Millisecond)
 	for i, c := range slow {
-		if err := c.SetReadDeadline(time.Now().Add(patience)); err != nil {
+		if err := c.SetReadDeadline(time.Now().Add(waitTimeout)); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.Copy(io.Discard, c); errors.Is(err, os.ErrDeadlineExceeded) {
@@ -273,7 +273,7 @@ func TestHTTPSpeaksTheSameTLS(t *testing.T) {
 		get := func(scheme string) string {
 			tr := &http.Transport{TLSClientConfig: ops.ClientConfig(), ForceAttemptHTTP2: true}
 			defer tr.CloseIdleConnections()
-			resp, err := (&http.Client{Transport: tr, Timeout: patience}).Get(scheme + "://" + lis.Addr().String())
+			resp, err := (&http.Client{Transport: tr, Timeout: waitTimeout}).Get(scheme + "://" + lis.Addr().String())
 			if err != nil {
 				return err.Error()
 			}

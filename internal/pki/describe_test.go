@@ -77,10 +77,10 @@ func TestDescribeAndLoadAgree(t *testing.T) {
 		return k
 	}
 	const day = 24 * time.Hour
-	newCA := func(name string, parent *pki.Pair, life time.Duration, uses ...x509.ExtKeyUsage) *pki.Pair {
+	newCA := func(name string, parent *pki.Pair, lifetime time.Duration, uses ...x509.ExtKeyUsage) *pki.Pair {
 		p := &pki.Pair{Key: newKey(elliptic.P256()), Cert: &x509.Certificate{
 			SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, IsCA: true, BasicConstraintsValid: true,
-			NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(life), ExtKeyUsage: uses,
+			NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(lifetime), ExtKeyUsage: uses,
 		}}
 		parent = cmp.Or(parent, p)
 		der, err := x509.CreateCertificate(rand.Reader, p.Cert, parent.Cert, p.Key.Public(), parent.Key)
@@ -93,9 +93,9 @@ func TestDescribeAndLoadAgree(t *testing.T) {
 		return p
 	}
 	// below returns the files of a node whose certificate an intermediate CA has signed, with that CA first in the file.
-	below := func(life time.Duration, uses ...x509.ExtKeyUsage) pki.Files {
+	below := func(lifetime time.Duration, uses ...x509.ExtKeyUsage) pki.Files {
 		root := newCA("root", nil, 2000*day)
-		middle := newCA("middle", root, life, uses...)
+		middle := newCA("middle", root, lifetime, uses...)
 		f := ca.Node(3)
 		f.CA = writeText(t, "root.crt", string(root.CertPEM()))
 		var der []byte

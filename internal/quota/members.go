@@ -28,9 +28,9 @@ func (a *Account) memberLocked(name string, now time.Duration) *member {
 	if a.members == nil {
 		a.members = map[string]*member{}
 	}
-	if len(a.members) >= a.sweep {
+	if len(a.members) >= a.dropIdleAt {
 		maps.DeleteFunc(a.members, func(_ string, m *member) bool { return m.calls == 0 && now-m.at > memberIdle })
-		a.sweep = 2 * len(a.members)
+		a.dropIdleAt = 2 * len(a.members)
 	}
 	m = &member{at: now}
 	a.members[name] = m

@@ -101,8 +101,8 @@ type Table struct {
 
 	mu struct {
 		sync.Mutex
-		accounts map[Who]*Account
-		sweep    int // how many there are when those that nobody uses go
+		accounts   map[Who]*Account
+		dropIdleAt int // how many there are when those that nobody uses go
 	}
 }
 
@@ -112,7 +112,7 @@ const maxIdle = 1024
 // New returns an empty Table.
 func New(cfg Config) *Table {
 	t := &Table{cfg: cfg}
-	t.mu.accounts, t.mu.sweep = make(map[Who]*Account), maxIdle
+	t.mu.accounts, t.mu.dropIdleAt = make(map[Who]*Account), maxIdle
 	return t
 }
 
@@ -129,8 +129,8 @@ type Account struct {
 
 	open [Streams + 1]int64 // connections and streams; guarded by Table.mu
 
-	members map[string]*member // guarded by Table.mu
-	sweep   int                // the number of members at which the idle ones are removed
+	members    map[string]*member // guarded by Table.mu
+	dropIdleAt int                // the number of members at which the idle ones are removed
 }
 
 // Name returns the principal of the account, or else its host. It is empty for a nil account.
@@ -147,9 +147,9 @@ func (t *Table) accountLocked(who Who) *Account {
 	if a != nil {
 		return a
 	}
-	if len(t.mu.accounts) >= t.mu.sweep {
+	if len(t.mu.accounts) >= t.mu.dropIdleAt {
 		maps.DeleteFunc(t.mu.accounts, func(_ Who, a *Account) bool { return a.open == [Streams + 1]int64{} })
-		t.mu.sweep = max(maxIdle, 2*len(t.mu.accounts))
+		t.mu.dropIdleAt = max(maxIdle, 2*len(t.mu.accounts))
 	}
 	a = &Account{all: t, who: who, rate: requestRate{clock: t.cfg.Clock}}
 	limits := t.cfg.Limits(who)

@@ -17,13 +17,13 @@ type RaftMessage struct {
 	FromStore base.StoreID
 	ToStore   base.StoreID
 	Msg       raftpb.Message
-	Stamp     Stamp
+	LeaseAck  LeaseAck
 }
 
-// Stamp is what a follower's answer says about the promise under which it was given: the epoch of the follower's store's
+// LeaseAck is what a follower's answer says about the promise under which it was given: the epoch of the follower's store's
 // support of the leader's store, and the follower's commit index after the leader's message. Epoch 0: no stamp, and Commit
 // is not carried.
-type Stamp struct{ Epoch, Commit uint64 }
+type LeaseAck struct{ Epoch, Commit uint64 }
 
 // Sendable reports whether a Raft message of this type may travel between stores (R11). Only the leader's node serves
 // proposals and reads, the snapshotter carries Raft snapshots, and Raft sends some types only to itself.

@@ -8,7 +8,7 @@ import (
 )
 
 // The test makes the calls that gRPC makes during a send. If the call is canceled meanwhile, gRPC may never free its own reference.
-func TestAnAnswerIsGoneIfItsCallIsCanceledDuringTheSend(t *testing.T) {
+func TestAResponseIsGoneIfItsCallIsCanceledDuringTheSend(t *testing.T) {
 	message := wrapperspb.Bytes(make([]byte, 100<<10))
 	for _, canceled := range []bool{true, false} {
 		ctx, cancel := context.WithCancel(t.Context())

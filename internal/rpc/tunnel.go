@@ -131,9 +131,9 @@ func (t *Tunnels) dial(ctx context.Context, addr string) (conn net.Conn, direct 
 func OpenTunnel(ctx context.Context, relay grpc.ClientConnInterface, addr string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, tunnelTimeout)
 	defer cancel()
-	life, end := context.WithCancel(metadata.AppendToOutgoingContext(context.Background(), TunnelKey, addr))
+	lifetime, end := context.WithCancel(metadata.AppendToOutgoingContext(context.Background(), TunnelKey, addr))
 	detach := context.AfterFunc(ctx, end)
-	s, err := relay.NewStream(life, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, TunnelMethod, grpc.ForceCodecV2(NewCodec()))
+	s, err := relay.NewStream(lifetime, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, TunnelMethod, grpc.ForceCodecV2(NewCodec()))
 	if err == nil {
 		err = s.RecvMsg(new(InFrame))
 	}

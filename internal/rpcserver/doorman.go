@@ -27,10 +27,10 @@ func (d *Doorman) check(ctx context.Context) (metadata.MD, error) {
 		return nil, nil
 	}
 	self := d.Self()
-	var answer metadata.MD
+	var response metadata.MD
 	meant, ok := "", true
 	for _, v := range cluster {
-		answer = rpc.HeaderOf(self)
+		response = rpc.HeaderOf(self)
 		if v != rpc.AnyCluster && (self.Cluster.IsZero() || v != self.Cluster.String()) {
 			meant, ok = " of cluster "+v, false
 		}
@@ -41,19 +41,19 @@ func (d *Doorman) check(ctx context.Context) (metadata.MD, error) {
 		}
 	}
 	if ok {
-		return answer, nil
+		return response, nil
 	}
 	if d.Refused != nil {
 		d.Refused()
 	}
-	return answer, rpc.WithOutcome(codes.Unavailable, rpc.NotDone, fmt.Sprintf("the node at %s is %s, not%s", d.Addr, self, meant))
+	return response, rpc.WithOutcome(codes.Unavailable, rpc.NotDone, fmt.Sprintf("the node at %s is %s, not%s", d.Addr, self, meant))
 }
 
 // Unary is the interceptor of calls.
 func (d *Doorman) Unary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	answer, err := d.check(ctx)
-	if answer != nil {
-		if herr := grpc.SetHeader(ctx, answer); herr != nil {
+	response, err := d.check(ctx)
+	if response != nil {
+		if herr := grpc.SetHeader(ctx, response); herr != nil {
 			return nil, herr
 		}
 	}
@@ -65,9 +65,9 @@ func (d *Doorman) Unary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, n
 
 // Stream is the interceptor of streams.
 func (d *Doorman) Stream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	answer, err := d.check(ss.Context())
-	if answer != nil {
-		if herr := ss.SetHeader(answer); herr != nil {
+	response, err := d.check(ss.Context())
+	if response != nil {
+		if herr := ss.SetHeader(response); herr != nil {
 			return herr
 		}
 	}

@@ -93,8 +93,8 @@ type Page struct {
 	Again bool
 	// Timeout is the time that the caller has left, or 0 if that is not known.
 	Timeout time.Duration
-	// Room limits the pages that wait for one receiver. It may be nil.
-	Room Room
+	// Budget limits the pages that wait for one receiver. It may be nil.
+	Budget Budget
 	// Read reads the page, on a goroutine of the queue. It must not wait for the network or for another page. If maxBytes is not
 	// 0, it should end the page at that size.
 	Read func(maxBytes int) Result
@@ -112,8 +112,8 @@ type Result struct {
 	Respond func()
 }
 
-// Room is the memory for the pages of one receiver. The queue calls its methods under its lock. Whoever frees room calls Queue.Wake.
-type Room interface {
+// Budget is the memory for the pages of one receiver. The queue calls its methods under its lock. Whoever frees room calls Queue.Wake.
+type Budget interface {
 	// Full reports whether the receiver's pages have to wait.
 	Full() bool
 	// Take reserves room for a page that is about to be read.
@@ -157,9 +157,9 @@ type Queue struct {
 
 // lineID names the pages that can only overtake each other by their due times.
 type lineID struct {
-	owner uint32
-	class class
-	room  Room
+	owner  uint32
+	class  class
+	budget Budget
 }
 
 // job is a page in the queue.
@@ -219,7 +219,7 @@ func (q *Queue) Submit(p Page) {
 	if j.class == short && p.wantsFewRows() {
 		q.NoteGet()
 	}
-	id := lineID{p.Owner, j.class, p.Room}
+	id := lineID{p.Owner, j.class, p.Budget}
 	line := q.mu.lines[id]
 	q.mu.lines[id] = slices.Insert(line, sort.Search(len(line), func(i int) bool { return line[i].due > j.due }), j)
 	q.waiting.Inc()
@@ -326,7 +326,7 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 	var wake time.Duration
 	for id, line := range q.mu.lines {
 		j, running := line[0], q.mu.running[id.class]
-		if running >= q.cfg.Workers || id.room != nil && id.room.Full() {
+		if running >= q.cfg.Workers || id.budget != nil && id.budget.Full() {
 			continue
 		}
 		at := now
@@ -345,14 +345,14 @@ func (q *Queue) takeLocked(now time.Duration) *job {
 		q.wakeAtLocked(wake, now)
 		return nil
 	}
-	id := lineID{next.Owner, next.class, next.Room}
+	id := lineID{next.Owner, next.class, next.Budget}
 	line := q.mu.lines[id]
 	line[0], q.mu.lines[id] = nil, line[1:]
 	if len(line) == 1 {
 		delete(q.mu.lines, id)
 	}
-	if next.Room != nil {
-		next.Room.Take()
+	if next.Budget != nil {
+		next.Budget.Take()
 	}
 	if held[next.class] || next.class == short && held[long] && !next.wantsFewRows() {
 		next.maxBytes = max(int(fullPage*shares[max(next.class, long)]), smallPage)

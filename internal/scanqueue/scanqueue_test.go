@@ -265,17 +265,17 @@ func TestEveryScanMakesProgressAndAFloodLeavesOthersTheirShare(t *testing.T) {
 	})
 }
 
-// countedRoom has room for so many pages.
-type countedRoom struct{ atomic.Int64 }
+// countedBudget has room for so many pages.
+type countedBudget struct{ atomic.Int64 }
 
-func (r *countedRoom) Full() bool { return r.Load() == 0 }
-func (r *countedRoom) Take()      { r.Add(-1) }
+func (r *countedBudget) Full() bool { return r.Load() == 0 }
+func (r *countedBudget) Take()      { r.Add(-1) }
 
 func TestAReceiverWithoutRoomHoldsNoTurn(t *testing.T) {
 	withLoad(t, false, func(t *testing.T, l *load) {
-		room, read := &countedRoom{}, make(chan int, 10)
+		budget, read := &countedBudget{}, make(chan int, 10)
 		for i := range cap(read) {
-			l.Submit(Page{Caller: Caller{Owner: 1}, Wide: true, Room: room, Read: func(int) Result {
+			l.Submit(Page{Caller: Caller{Owner: 1}, Wide: true, Budget: budget, Read: func(int) Result {
 				read <- i
 				return Result{}
 			}})
@@ -286,7 +286,7 @@ func TestAReceiverWithoutRoomHoldsNoTurn(t *testing.T) {
 			if len(read) > 0 {
 				t.Fatal("a page was read without room")
 			}
-			room.Add(1)
+			budget.Add(1)
 			l.Wake()
 			order = append(order, <-read)
 			synctest.Wait()
@@ -299,17 +299,17 @@ func TestAReceiverWithoutRoomHoldsNoTurn(t *testing.T) {
 
 func TestAPageIsNotReadAfterItsCallerHasLeft(t *testing.T) {
 	withLoad(t, false, func(t *testing.T, l *load) {
-		room := &countedRoom{}
+		budget := &countedBudget{}
 		ctx, cancel := context.WithTimeout(l.ctx, time.Second)
 		defer cancel()
-		err := l.Do(ctx, Page{Room: room, Read: func(int) Result {
+		err := l.Do(ctx, Page{Budget: budget, Read: func(int) Result {
 			t.Error("the page was read")
 			return Result{}
 		}})
 		if !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got %v", err)
 		}
-		room.Add(1)
+		budget.Add(1)
 		l.Wake()
 	})
 }

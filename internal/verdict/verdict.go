@@ -97,8 +97,8 @@ type Node interface {
 // Asker asks nodes for their checks.
 type Asker struct {
 	At func(*pb.NodeInfo) (Node, error)
-	// NoAnswer formats the error of a call to an address.
-	NoAnswer func(address string, err error) string
+	// NoResponse formats the error of a call to an address.
+	NoResponse func(address string, err error) string
 }
 
 // OfNodes asks all members at the same time, so that several nodes that hang cost one time-out together.
@@ -127,7 +127,7 @@ func (a Asker) OfNodes(ctx context.Context, st *pb.ClusterStatusResponse) []Chec
 func (a Asker) OfNode(ctx context.Context, cluster string, n *pb.NodeInfo) []Check {
 	first, health, err := a.ask(ctx, cluster, n)
 	if err != nil {
-		first = Check{Detail: a.NoAnswer(n.GetAddress(), err)}
+		first = Check{Detail: a.NoResponse(n.GetAddress(), err)}
 	}
 	first.Where, first.Name = n.GetAddress(), "answers"
 	if n.GetNodeId() != 0 {

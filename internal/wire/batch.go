@@ -98,7 +98,7 @@ func (o *Op) Steps() []byte {
 	case OpClaim:
 		return o.Value[min(len(o.Value), claimHeaderSize):]
 	case OpPrepare:
-		return stepsOfPart(o.Value)
+		return stepsOfParticipant(o.Value)
 	case OpReplay:
 		r, _ := DecodeReplay(o.Value)
 		return r.Steps

@@ -63,11 +63,11 @@ const EntryHeaderSize = 24
 // found by (term, index) as well as by it. Stamp is the leader's wall clock, by which rows expire. For versions apply raises
 // it above the shard's last stamp, and each operation takes the next one.
 type EntryHeader struct {
-	Kind     EntryKind
-	Hint     EntryHint
-	Count    uint32
-	Proposal uint64
-	Stamp    uint64
+	Kind      EntryKind
+	Hint      EntryHint
+	Count     uint32
+	Proposal  uint64
+	Timestamp uint64
 }
 
 // Append encodes the header at the end of buf.
@@ -75,7 +75,7 @@ func (h *EntryHeader) Append(buf []byte) []byte {
 	buf = append(buf, entryVersion, byte(h.Kind), byte(h.Hint), 0)
 	buf = binary.BigEndian.AppendUint32(buf, h.Count)
 	buf = binary.BigEndian.AppendUint64(buf, h.Proposal)
-	return binary.BigEndian.AppendUint64(buf, h.Stamp)
+	return binary.BigEndian.AppendUint64(buf, h.Timestamp)
 }
 
 // DecodeEntry splits an entry's data into header and body: the operations of EntryData, the Verify of EntryVerify, the
@@ -98,7 +98,7 @@ func DecodeEntry(data []byte) (EntryHeader, []byte, error) {
 	}
 	return EntryHeader{
 		Kind: EntryKind(data[1]), Hint: HintOf(data), Count: binary.BigEndian.Uint32(data[4:]),
-		Proposal: binary.BigEndian.Uint64(data[8:]), Stamp: binary.BigEndian.Uint64(data[16:]),
+		Proposal: binary.BigEndian.Uint64(data[8:]), Timestamp: binary.BigEndian.Uint64(data[16:]),
 	}, data[EntryHeaderSize:], nil
 }
 

@@ -15,7 +15,7 @@ func TestEntryRoundTrip(t *testing.T) {
 	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		h := EntryHeader{
 			Kind: EntryData, Count: rapid.Uint32().Draw(t, "count"),
-			Proposal: rapid.Uint64().Draw(t, "proposal"), Stamp: rapid.Uint64().Draw(t, "stamp"),
+			Proposal: rapid.Uint64().Draw(t, "proposal"), Timestamp: rapid.Uint64().Draw(t, "stamp"),
 		}
 		ops := shortBytes.Draw(t, "ops")
 		enc := h.Append(nil)
@@ -30,7 +30,7 @@ func TestEntryRoundTrip(t *testing.T) {
 }
 
 func TestEntryThatIsNotKnownIsRefused(t *testing.T) {
-	h := EntryHeader{Kind: EntryData, Count: 1, Stamp: 1}
+	h := EntryHeader{Kind: EntryData, Count: 1, Timestamp: 1}
 	good := h.Append(nil)
 	for cut := range good {
 		if _, _, err := DecodeEntry(good[:cut]); !errors.Is(err, base.ErrCorrupt) {
@@ -68,7 +68,7 @@ func TestVerifyRoundTripAndRefusals(t *testing.T) {
 
 func TestOnlyEntriesThatReadNothingAreBlind(t *testing.T) {
 	entry := func(ops ...Op) []byte {
-		h := EntryHeader{Kind: EntryData, Count: uint32(len(ops)), Proposal: 1, Stamp: 1}
+		h := EntryHeader{Kind: EntryData, Count: uint32(len(ops)), Proposal: 1, Timestamp: 1}
 		b := h.Append(nil)
 		for i := range ops {
 			b = ops[i].Append(b)

@@ -70,30 +70,30 @@ func FuzzDecodeSub(f *testing.F) {
 	})
 }
 
-func FuzzDecodeAnswer(f *testing.F) {
-	for _, a := range answers() {
-		f.Add(a.Append(nil))
+func FuzzDecodeResponse(f *testing.F) {
+	for _, resp := range responses() {
+		f.Add(resp.Append(nil))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var a Answer
-		rest, err := DecodeAnswer(b, &a)
+		var resp Response
+		rest, err := DecodeResponse(b, &resp)
 		if err != nil {
 			if !errors.Is(err, ErrTruncated) && !errors.Is(err, ErrInvalid) {
 				t.Fatalf("%v wraps neither sentinel", err)
 			}
 			return
 		}
-		if a.Size()+len(rest) != len(b) {
-			t.Fatalf("size %d and %d rest of %d bytes", a.Size(), len(rest), len(b))
+		if resp.Size()+len(rest) != len(b) {
+			t.Fatalf("size %d and %d rest of %d bytes", resp.Size(), len(rest), len(b))
 		}
-		var again Answer
-		if _, err := DecodeAnswer(a.Append(nil), &again); err != nil || !bytes.Equal(again.Payload, a.Payload) {
+		var again Response
+		if _, err := DecodeResponse(resp.Append(nil), &again); err != nil || !bytes.Equal(again.Payload, resp.Payload) {
 			t.Fatalf("does not round trip: %v", err)
 		}
-		_ = a.Code.String()
+		_ = resp.Code.String()
 		// The payload is whatever the code says; a decoder of the wrong kind must hold as well.
-		_, _ = DecodeDescriptors(a.Payload)
-		for p := a.Payload; len(p) > 0; {
+		_, _ = DecodeDescriptors(resp.Payload)
+		for p := resp.Payload; len(p) > 0; {
 			var r Row
 			if p, err = DecodeRow(p, &r); err != nil {
 				break
@@ -120,7 +120,7 @@ func FuzzDecodeRow(f *testing.F) {
 }
 
 func FuzzDecodeEntry(f *testing.F) {
-	h := EntryHeader{Kind: EntryData, Count: 1, Proposal: 2, Stamp: 3}
+	h := EntryHeader{Kind: EntryData, Count: 1, Proposal: 2, Timestamp: 3}
 	put := samples()[2]
 	f.Add(put.Append(h.Append(nil)))
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -60,12 +60,12 @@ func samples() []Op {
 	}
 }
 
-func answers() []Answer {
+func responses() []Response {
 	d := &base.Descriptor{
 		Shard: 7, Start: []byte("\x02a"), End: []byte("\x02z"), Epoch: base.Epoch{ConfVer: 1, Version: 2},
 	}
 	rows := (&Row{Key: []byte("\x02a"), Value: []byte("one"), Version: 9}).Append(nil)
-	return []Answer{
+	return []Response{
 		{Code: OK, Req: 1, Arg: 0x61, Version: 2, Payload: []byte("value")},
 		{Code: OK, Flags: FlagMore, Req: 2, Version: 2, Payload: rows},
 		{Code: NotFound, Req: 3, Version: 2},
@@ -98,11 +98,11 @@ func TestBytesAreGolden(t *testing.T) {
 	for _, s := range steps() {
 		subs.Add(s.Code.String(), s.Append(nil))
 	}
-	for _, a := range answers() {
-		ans.Add(a.Code.String(), a.Append(nil))
+	for _, resp := range responses() {
+		ans.Add(resp.Code.String(), resp.Append(nil))
 	}
 	ans.Add("row", (&Row{Key: []byte("\x02key"), Value: []byte("value"), Version: 0x71}).Append(nil))
-	h := EntryHeader{Kind: EntryData, Count: 2, Proposal: 0x8182838485868788, Stamp: 0x91}
+	h := EntryHeader{Kind: EntryData, Count: 2, Proposal: 0x8182838485868788, Timestamp: 0x91}
 	put := samples()[2]
 	entries.Add("header", h.Append(nil))
 	entries.Add("two puts", put.Append(put.Append(h.Append(nil))))

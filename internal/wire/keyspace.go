@@ -58,7 +58,7 @@ func StepsNameKeyspace(steps []byte) bool {
 }
 
 // namedFlag returns the flag that stands for Op.Named, or 0 if the operation has none. It shares its bit with FlagSession in a scan,
-// and with FlagStamps in a write.
+// and with FlagTimestamps in a write.
 //
 // Like FlagLowPriority, the flag exists only on streams to nodes that have announced support for it, and the node removes it on
 // arrival.
@@ -67,7 +67,7 @@ func (c OpCode) namedFlag() uint8 {
 	case OpScan:
 		return FlagSession
 	case OpDeleteRange, OpBatch, OpTransact:
-		return FlagStamps
+		return FlagTimestamps
 	}
 	return 0
 }

@@ -213,9 +213,9 @@ func KeyOfStep(steps []byte, n uint32) (key []byte) {
 }
 
 // CutExpiry takes the expiry off the payload of a Get with FlagExpiry, after its stamps if it has any.
-func (a *Answer) CutExpiry() uint64 {
-	n := max(len(a.Payload)-8, 0)
-	expiry := uint64(NumberOf(a.Payload[n:]))
-	a.Payload = a.Payload[:n:n]
+func (resp *Response) CutExpiry() uint64 {
+	n := max(len(resp.Payload)-8, 0)
+	expiry := uint64(NumberOf(resp.Payload[n:]))
+	resp.Payload = resp.Payload[:n:n]
 	return expiry
 }

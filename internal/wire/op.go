@@ -44,8 +44,8 @@ const (
 	FlagResent uint8 = 1 << 6
 	// FlagNoWait has a Prepare refused that would have to wait for a lock. It shares its bit with FlagResent.
 	FlagNoWait uint8 = 1 << 6
-	// FlagStamps has the answer of a Get or Scan end with Stamps.
-	FlagStamps uint8 = 1 << 7
+	// FlagTimestamps has the answer of a Get or Scan end with Stamps.
+	FlagTimestamps uint8 = 1 << 7
 )
 
 // flagsAnyReplica are those of reads that need not go to the leader.
@@ -273,8 +273,8 @@ func (o *Op) Validate() error {
 		return validateSteps(o.Code, o.Value)
 	case claimValue:
 		return validateClaim(o)
-	case partValue:
-		return validatePartOp(o)
+	case participantValue:
+		return validateParticipantOp(o)
 	case replayValue:
 		return validateReplay(o)
 	case raiseValue:
@@ -405,7 +405,7 @@ const FlagDue uint8 = 1 << 5
 // FlagTooLate on a Busy answer says that the queue for the request's keys is too long to serve it before its timeout.
 const FlagTooLate uint8 = 1 << 6
 
-// FlagContended on the result of a Get with FlagStamps says that a writer of the key is waiting, so the row is about to change.
+// FlagContended on the result of a Get with FlagTimestamps says that a writer of the key is waiting, so the row is about to change.
 // It shares its bit with FlagTooLate.
 const FlagContended uint8 = 1 << 6
 
@@ -416,21 +416,21 @@ const FlagUnordered uint8 = 1 << 3
 // IsLocked reports whether the answer at the front of b, which has a whole header, has FlagLocked.
 func IsLocked(b []byte) bool { return b[5]&FlagLocked != 0 }
 
-// AnswerHeaderSize is the fixed part of an answer, in bytes:
+// ResponseHeaderSize is the fixed part of an answer, in bytes:
 //
 //	0 u32 length of the whole answer | 4 u8 code | 5 u8 flags | 6 u16 Lag | 8 u64 request id | 16 u64 arg
 //	24 u64 epoch version that served it | 32 payload
-const AnswerHeaderSize = 32
+const ResponseHeaderSize = 32
 
-// MaxAnswerSize bounds one answer, in bytes; scan pages are cut well below it.
-const MaxAnswerSize = 16 << 20
+// MaxResponseSize bounds one answer, in bytes; scan pages are cut well below it.
+const MaxResponseSize = 16 << 20
 
-// Answer is the outcome of one operation:
+// Response is the outcome of one operation:
 //
 //	OK of Get      Arg = version, Payload = user value
 //	OK of Scan     Payload = rows (see Row), FlagMore; with FlagNext then Arg bytes of a key (see Page)
 //	OK of writes   Arg = version stamp given to the write
-type Answer struct {
+type Response struct {
 	Code    Code
 	Flags   uint8
 	Lag     Lag
@@ -444,53 +444,53 @@ type Answer struct {
 // Page splits the payload of a scan into its rows and the key at which its work ended, nil without FlagNext. That is set only
 // on streams whose sender has said that it understands it, and with FlagMore. Everything up to and with it was looked at or, in
 // reverse, everything above it, and it itself if it is the last row. The page may have no rows then.
-func (a *Answer) Page() (rows, next []byte) {
-	if a.Flags&FlagNext == 0 {
-		return a.Payload, nil
+func (resp *Response) Page() (rows, next []byte) {
+	if resp.Flags&FlagNext == 0 {
+		return resp.Payload, nil
 	}
-	n := len(a.Payload) - int(min(a.Arg, uint64(len(a.Payload))))
-	return a.Payload[:n:n], a.Payload[n:]
+	n := len(resp.Payload) - int(min(resp.Arg, uint64(len(resp.Payload))))
+	return resp.Payload[:n:n], resp.Payload[n:]
 }
 
 // Size returns the encoded size in bytes.
-func (a *Answer) Size() int { return AnswerHeaderSize + len(a.Payload) }
+func (resp *Response) Size() int { return ResponseHeaderSize + len(resp.Payload) }
 
 // Append encodes the answer at the end of buf.
-func (a *Answer) Append(buf []byte) []byte {
-	buf = a.AppendHeader(buf, len(a.Payload))
-	return append(buf, a.Payload...)
+func (resp *Response) Append(buf []byte) []byte {
+	buf = resp.AppendHeader(buf, len(resp.Payload))
+	return append(buf, resp.Payload...)
 }
 
 // AppendHeader encodes only the header for a payload of n bytes that the caller appends itself.
-func (a *Answer) AppendHeader(buf []byte, n int) []byte {
-	buf = binary.BigEndian.AppendUint32(buf, uint32(AnswerHeaderSize+n))
-	buf = append(buf, byte(a.Code), a.Flags, byte(a.Lag>>8), byte(a.Lag))
-	buf = binary.BigEndian.AppendUint64(buf, a.Req)
-	buf = binary.BigEndian.AppendUint64(buf, a.Arg)
-	return binary.BigEndian.AppendUint64(buf, a.Version)
+func (resp *Response) AppendHeader(buf []byte, n int) []byte {
+	buf = binary.BigEndian.AppendUint32(buf, uint32(ResponseHeaderSize+n))
+	buf = append(buf, byte(resp.Code), resp.Flags, byte(resp.Lag>>8), byte(resp.Lag))
+	buf = binary.BigEndian.AppendUint64(buf, resp.Req)
+	buf = binary.BigEndian.AppendUint64(buf, resp.Arg)
+	return binary.BigEndian.AppendUint64(buf, resp.Version)
 }
 
 // CodeOf returns the code of the answer at the front of b, which has a whole header.
 func CodeOf(b []byte) Code { return Code(b[4]) }
 
-// DecodeAnswer reads the answer at the front of b into a and returns what follows; Payload points into b.
-func DecodeAnswer(b []byte, a *Answer) (rest []byte, err error) {
-	if len(b) < AnswerHeaderSize {
-		return nil, fmt.Errorf("only %d bytes are left, but a response needs at least %d: %w", len(b), AnswerHeaderSize, ErrTruncated)
+// DecodeResponse reads the answer at the front of b into a and returns what follows; Payload points into b.
+func DecodeResponse(b []byte, resp *Response) (rest []byte, err error) {
+	if len(b) < ResponseHeaderSize {
+		return nil, fmt.Errorf("only %d bytes are left, but a response needs at least %d: %w", len(b), ResponseHeaderSize, ErrTruncated)
 	}
 	total := binary.BigEndian.Uint32(b)
-	if total < AnswerHeaderSize || total > MaxAnswerSize {
-		return nil, fmt.Errorf("the response has %d bytes, want %d to %d: %w", total, AnswerHeaderSize, MaxAnswerSize, ErrInvalid)
+	if total < ResponseHeaderSize || total > MaxResponseSize {
+		return nil, fmt.Errorf("the response has %d bytes, want %d to %d: %w", total, ResponseHeaderSize, MaxResponseSize, ErrInvalid)
 	}
 	if uint64(len(b)) < uint64(total) {
 		return nil, fmt.Errorf("the response has %d bytes, but only %d are left: %w", total, len(b), ErrTruncated)
 	}
-	*a = Answer{
+	*resp = Response{
 		Code: Code(b[4]), Flags: b[5], Lag: Lag(binary.BigEndian.Uint16(b[6:])),
 		Req:     binary.BigEndian.Uint64(b[8:]),
 		Arg:     binary.BigEndian.Uint64(b[16:]),
 		Version: binary.BigEndian.Uint64(b[24:]),
-		Payload: b[AnswerHeaderSize:total:total],
+		Payload: b[ResponseHeaderSize:total:total],
 	}
 	return b[total:], nil
 }

@@ -102,7 +102,7 @@ func TestLengthsAreCheckedBeforeSlicing(t *testing.T) {
 	good := (&Op{Code: OpPut, Key: []byte("\x02k"), Value: []byte("v")}).Append(nil)
 	for _, c := range []struct {
 		name string
-		mend func(b []byte)
+		edit func(b []byte)
 		want error
 	}{
 		{"length short of the header", func(b []byte) { binary.BigEndian.PutUint32(b, HeaderSize-1) }, ErrInvalid},
@@ -120,7 +120,7 @@ func TestLengthsAreCheckedBeforeSlicing(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			b := bytes.Clone(good)
-			c.mend(b)
+			c.edit(b)
 			var o Op
 			if _, _, err := DecodeOp(b, &o); !errors.Is(err, c.want) {
 				t.Fatalf("got %v, want %v", err, c.want)
@@ -331,10 +331,10 @@ func TestBatchStepsRoundTrip(t *testing.T) {
 	})
 }
 
-func TestFrameOfAnswersRoundTrips(t *testing.T) {
+func TestFrameOfResponsesRoundTrips(t *testing.T) {
 	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
-		want := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Answer {
-			return Answer{
+		want := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Response {
+			return Response{
 				Code: Code(rapid.Byte().Draw(t, "code")), Flags: rapid.Byte().Draw(t, "flags"),
 				Req: rapid.Uint64().Draw(t, "req"), Arg: rapid.Uint64().Draw(t, "arg"),
 				Version: rapid.Uint64().Draw(t, "version"), Payload: shortBytes.Draw(t, "payload"),
@@ -350,14 +350,14 @@ func TestFrameOfAnswersRoundTrips(t *testing.T) {
 			t.Fatal("an answer built in place differs")
 		}
 		for i, w := range want {
-			var got Answer
+			var got Response
 			for cut := range w.Size() {
-				if _, err := DecodeAnswer(frame[:cut], &got); !errors.Is(err, ErrTruncated) {
+				if _, err := DecodeResponse(frame[:cut], &got); !errors.Is(err, ErrTruncated) {
 					t.Fatalf("answer %d cut at %d: %v", i, cut, err)
 				}
 			}
 			var err error
-			if frame, err = DecodeAnswer(frame, &got); err != nil {
+			if frame, err = DecodeResponse(frame, &got); err != nil {
 				t.Fatal(err)
 			}
 			if !bytes.Equal(got.Payload, w.Payload) {
@@ -374,12 +374,12 @@ func TestFrameOfAnswersRoundTrips(t *testing.T) {
 	})
 }
 
-func TestAnswerLengthIsChecked(t *testing.T) {
-	b := (&Answer{Payload: []byte("p")}).Append(nil)
-	var a Answer
-	for _, n := range []uint32{0, AnswerHeaderSize - 1, MaxAnswerSize + 1, 1<<32 - 1} {
+func TestResponseLengthIsChecked(t *testing.T) {
+	b := (&Response{Payload: []byte("p")}).Append(nil)
+	var resp Response
+	for _, n := range []uint32{0, ResponseHeaderSize - 1, MaxResponseSize + 1, 1<<32 - 1} {
 		binary.BigEndian.PutUint32(b, n)
-		if _, err := DecodeAnswer(b, &a); !errors.Is(err, ErrInvalid) {
+		if _, err := DecodeResponse(b, &resp); !errors.Is(err, ErrInvalid) {
 			t.Errorf("length %d: %v, want ErrInvalid", n, err)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 // the row is all that a node needs: validation, authorization, the gRPC API and apply read the table.
 type OpCode uint8
 
-// Operations. The comment of Op gives the fields of requests, and part.go gives those of two-phase commit.
+// Operations. The comment of Op gives the fields of requests, and participant.go gives those of two-phase commit.
 const (
 	OpGet          OpCode = 1
 	OpScan         OpCode = 2
@@ -104,24 +104,24 @@ const (
 type operand uint8
 
 const (
-	noValue      operand = iota
-	userValue            // up to base.MaxValueSize bytes
-	number               // see Number; the row holds decimal digits
-	binaryNumber         // eight bytes, as in the row
-	rangeEnd             // the exclusive end of the range that starts at Key
-	checkedRange         // see CheckRange
-	stepList             // encoded steps; see Sub
-	clusterID            // 16 bytes
-	sessionValue         // see SessionStep
-	claimValue           // see ClaimValue
-	partValue            // see part.go
-	replayValue          // see Replay
-	fencedSteps          // see fenced.go
-	raiseValue           // see raise.go
+	noValue          operand = iota
+	userValue                // up to base.MaxValueSize bytes
+	number                   // see Number; the row holds decimal digits
+	binaryNumber             // eight bytes, as in the row
+	rangeEnd                 // the exclusive end of the range that starts at Key
+	checkedRange             // see CheckRange
+	stepList                 // encoded steps; see Sub
+	clusterID                // 16 bytes
+	sessionValue             // see SessionStep
+	claimValue               // see ClaimValue
+	participantValue         // see participant.go
+	replayValue              // see Replay
+	fencedSteps              // see fenced.go
+	raiseValue               // see raise.go
 )
 
 const (
-	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
+	readFlags  = flagsAnyReplica | FlagTimestamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
 	batchFlags = FlagSession | FlagReturnValue
 
@@ -148,12 +148,12 @@ var opTable = [256]opInfo{
 	OpReplay:      {name: "replay", is: write | nodesOnly | throttled, operand: replayValue},
 	OpFenced:      {name: "fenced", is: write | nodesOnly | plain | queues | throttled, operand: fencedSteps, flags: FlagOwed},
 
-	OpPrepare: {name: "prepare", is: write | nodesOnly | queues | usesClaim | throttled, operand: partValue,
+	OpPrepare: {name: "prepare", is: write | nodesOnly | queues | usesClaim | throttled, operand: participantValue,
 		flags: FlagNoWait | FlagReturnValue},
-	OpSeal:    {name: "seal", is: write | nodesOnly | endsLocks, operand: partValue},
-	OpResolve: {name: "resolve", is: write | nodesOnly | endsLocks, operand: partValue},
-	OpForget:  {name: "forget", is: write | nodesOnly | endsLocks, operand: partValue},
-	OpSettle:  {name: "settle", is: write | nodesOnly, operand: partValue, flags: FlagSession},
+	OpSeal:    {name: "seal", is: write | nodesOnly | endsLocks, operand: participantValue},
+	OpResolve: {name: "resolve", is: write | nodesOnly | endsLocks, operand: participantValue},
+	OpForget:  {name: "forget", is: write | nodesOnly | endsLocks, operand: participantValue},
+	OpSettle:  {name: "settle", is: write | nodesOnly, operand: participantValue, flags: FlagSession},
 
 	OpCheckAbsent:  {name: "check-absent", is: condition},
 	OpCheckPresent: {name: "check-present", is: condition},

@@ -72,9 +72,9 @@ func (o *Op) decodePast(raw []byte) error {
 
 func (o *Op) validatePast() error {
 	known := o.Past.IsVersioned() || o.Past == Recheck
-	if o.Flags&FlagStamps == 0 && o.Code == OpGet {
+	if o.Flags&FlagTimestamps == 0 && o.Code == OpGet {
 		known = known || o.Past == Timestamp
-	} else if o.Flags&FlagStamps == 0 {
+	} else if o.Flags&FlagTimestamps == 0 {
 		known = known || o.Past == PastProbe
 	}
 	switch {
@@ -93,9 +93,9 @@ func (o *Op) ReadsPage() bool { return o.Code == OpScan && o.Past != PastProbe }
 func (o *Op) AsksFormerReplica() bool { return o.Past == PastRead && o.Shard == 0 }
 
 // NoteWait prepares a read for its next attempt, after an answer with FlagLocked.
-func (o *Op) NoteWait(a *Answer) {
-	if a.Flags&FlagDue != 0 || o.Past == PastProbe {
-		o.Began = a.Arg
+func (o *Op) NoteWait(resp *Response) {
+	if resp.Flags&FlagDue != 0 || o.Past == PastProbe {
+		o.Began = resp.Arg
 	}
 }
 
@@ -143,11 +143,11 @@ func (t NodeTime) FloorAfter(op *Op) uint64 {
 }
 
 // NodeTimeOf decodes a response. ok is false if it is a refusal.
-func NodeTimeOf(a *Answer) (_ NodeTime, ok bool) {
-	in := Reader{Rest: a.Payload}
+func NodeTimeOf(resp *Response) (_ NodeTime, ok bool) {
+	in := Reader{Rest: resp.Payload}
 	t := NodeTime{Logged: in.Fixed(8), Trusted: in.Fixed(8), Wall: in.Fixed(8), LastPeer: base.StoreID(in.Fixed(8))}
 	t.Ceiling, t.Visible = in.Fixed(8), in.Fixed(8)
-	return t, a.Code == OK && in.Err == nil
+	return t, resp.Code == OK && in.Err == nil
 }
 
 // Probe says how far the writes of a range have come. A batch over several shards has happened once all its participants are

@@ -67,9 +67,9 @@ func (o *Op) LeastVersion() uint64 {
 	return 0
 }
 
-// StampAfter returns at least the timestamp that a shard has after an entry, if it had at most before. A timestamp is used up only by an
+// TimestampAfter returns at least the timestamp that a shard has after an entry, if it had at most before. A timestamp is used up only by an
 // operation or a step, and neither is smaller than SubHeaderSize. The leader puts an Op.LeastVersion into an OpRaise.
-func StampAfter(before uint64, data []byte) uint64 {
+func TimestampAfter(before uint64, data []byte) uint64 {
 	switch KindOf(data) {
 	case EntryData:
 		floor, _ := RaiseOf(data)

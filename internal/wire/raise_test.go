@@ -16,14 +16,14 @@ func versionSamples() []Op {
 		RaiseOp(0x21, 0x5152535455565758, 0),
 		RaiseOp(0x21, 0x5152535455565758, 0x4142434445464748),
 		{Code: OpBatch, Flags: FlagFixedVersion, Shard: 0x21, Arg: 0x4142434445464748, Key: k, Value: batchValue(Sub{Code: OpDelete, Key: k})},
-		{Code: OpGet, Flags: FlagStamps, Shard: 0x21, Past: ReadAt, At: 0x6162636465666768, Issuer: 3, Key: k},
-		{Code: OpScan, Flags: FlagStamps, Shard: 0x21, Past: ReadLatest, At: 0x61, Key: k, Value: []byte("\x02l")},
+		{Code: OpGet, Flags: FlagTimestamps, Shard: 0x21, Past: ReadAt, At: 0x6162636465666768, Issuer: 3, Key: k},
+		{Code: OpScan, Flags: FlagTimestamps, Shard: 0x21, Past: ReadLatest, At: 0x61, Key: k, Value: []byte("\x02l")},
 		{Code: OpGet, Past: Timestamp, At: 0x61, Key: TimestampOp().Key},
 	}
 }
 
-func entryOf(stamp uint64, ops ...Op) []byte {
-	data := (&EntryHeader{Kind: EntryData, Count: uint32(len(ops)), Stamp: stamp}).Append(nil)
+func entryOf(timestamp uint64, ops ...Op) []byte {
+	data := (&EntryHeader{Kind: EntryData, Count: uint32(len(ops)), Timestamp: timestamp}).Append(nil)
 	for i := range ops {
 		data = ops[i].Append(data)
 	}
@@ -88,9 +88,9 @@ func TestARaiseDoesNotHideTheWritesBehindIt(t *testing.T) {
 	}
 }
 
-func TestStampAfterStartsAtTheHighestOfShardClockAndFloor(t *testing.T) {
+func TestTimestampAfterStartsAtTheHighestOfShardClockAndFloor(t *testing.T) {
 	for _, c := range []struct{ before, wall, floor uint64 }{{900, 100, 500}, {100, 900, 500}, {100, 500, 900}} {
-		if got := StampAfter(c.before, entryOf(c.wall, RaiseOp(1, c.floor, 0), samples()[2])); got < 902 || got > 920 {
+		if got := TimestampAfter(c.before, entryOf(c.wall, RaiseOp(1, c.floor, 0), samples()[2])); got < 902 || got > 920 {
 			t.Errorf("%+v: %d, want a little more than 901", c, got)
 		}
 	}
@@ -124,15 +124,15 @@ func TestANodeTimeNeedsAllItsBytesAndNoRefusal(t *testing.T) {
 	withCeiling := sampleTime
 	withCeiling.Ceiling, withCeiling.Visible = 0x51, 0x52
 	for want, payload := range map[NodeTime][]byte{sampleTime: b, withCeiling: append(withCeiling.Encode(), "of a later release"...)} {
-		if got, ok := NodeTimeOf(&Answer{Payload: payload}); !ok || got != want {
+		if got, ok := NodeTimeOf(&Response{Payload: payload}); !ok || got != want {
 			t.Errorf("decoded %+v, %t", got, ok)
 		}
 	}
-	if _, ok := NodeTimeOf(&Answer{Code: Busy, Payload: b}); ok {
+	if _, ok := NodeTimeOf(&Response{Code: Busy, Payload: b}); ok {
 		t.Error("a refusal is a time")
 	}
 	for n := range b {
-		if _, ok := NodeTimeOf(&Answer{Payload: b[:n:n]}); ok {
+		if _, ok := NodeTimeOf(&Response{Payload: b[:n:n]}); ok {
 			t.Errorf("%d of %d bytes are a time", n, len(b))
 		}
 	}
@@ -159,8 +159,8 @@ func FuzzDecodeTimes(f *testing.F) {
 				t.Fatalf("%+v comes back as %+v", p, again)
 			}
 		}
-		if time, ok := NodeTimeOf(&Answer{Payload: b}); ok {
-			if again, _ := NodeTimeOf(&Answer{Payload: time.Encode()}); again != time {
+		if time, ok := NodeTimeOf(&Response{Payload: b}); ok {
+			if again, _ := NodeTimeOf(&Response{Payload: time.Encode()}); again != time {
 				t.Fatalf("%+v comes back as %+v", time, again)
 			}
 		}
@@ -168,7 +168,7 @@ func FuzzDecodeTimes(f *testing.F) {
 }
 
 // A store looks at entries before it has checked them.
-func FuzzStampAfter(f *testing.F) {
+func FuzzTimestampAfter(f *testing.F) {
 	data := entryOf(9, versionSamples()[1:3]...)
 	for n := range len(data) + 1 {
 		f.Add(data[:n:n])
@@ -176,8 +176,8 @@ func FuzzStampAfter(f *testing.F) {
 	f.Add((&EntryHeader{Kind: EntryIngest}).Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		_, _ = Blind(b), BeginsFenced(b)
-		if floor, _ := RaiseOf(b); floor < 1<<63 && len(b) >= EntryHeaderSize && b[16] < 0x80 && StampAfter(7, b) < max(7, floor) {
-			t.Fatalf("the timestamp falls to %d", StampAfter(7, b))
+		if floor, _ := RaiseOf(b); floor < 1<<63 && len(b) >= EntryHeaderSize && b[16] < 0x80 && TimestampAfter(7, b) < max(7, floor) {
+			t.Fatalf("the timestamp falls to %d", TimestampAfter(7, b))
 		}
 	})
 }

@@ -110,11 +110,11 @@ var losses = [Losses]struct{ name, text string }{
 }
 
 // LossOf returns the cause in the response to a read whose rows are lost.
-func LossOf(a *Answer) Loss {
-	if a.Arg >= uint64(Losses) {
+func LossOf(resp *Response) Loss {
+	if resp.Arg >= uint64(Losses) {
 		return LossUnknown
 	}
-	return Loss(a.Arg)
+	return Loss(resp.Arg)
 }
 
 // String returns the cause as the label of a metric.

@@ -29,7 +29,7 @@ func (s Session) RequestID() (id RequestID) {
 // HasRequestID reports whether a valid write, or the batch that it prepares, has a request id.
 func (o *Op) HasRequestID() bool {
 	if o.Code == OpPrepare {
-		return decodeSession(o.Value[partSessionOffset:]).IsRequest()
+		return decodeSession(o.Value[participantSessionOffset:]).IsRequest()
 	}
 	return o.HasSession() && o.Session.IsRequest()
 }

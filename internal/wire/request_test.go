@@ -7,7 +7,7 @@ import (
 func TestWritesWithRequestIDsNeedVersion4AndSayWhetherTheyRecordAValue(t *testing.T) {
 	key, id := []byte{2, 'k'}, RequestID{}.Session()
 	check := (&Sub{Code: OpCheckAbsent, Key: key}).Append(nil)
-	primary := Part{Session: id, Spans: []Span{SpanOf(key)}, Steps: check}
+	primary := Participant{Session: id, Spans: []Span{SpanOf(key)}, Steps: check}
 	for name, c := range map[string]struct {
 		op           Op
 		recordsValue bool

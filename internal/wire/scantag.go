@@ -64,7 +64,7 @@ func (o *Op) TakeScanTag() {
 	}
 	o.Owner = binary.BigEndian.Uint32(o.Value[end:])
 	o.Low, o.Restoring = o.Value[end+4]&tagLow != 0, o.Value[end+4]&tagRestoring != 0
-	o.Opens = o.Value[end+4]&tagOpens != 0 && o.Past == Present && o.Flags&(FlagStamps|flagsAnyReplica) == 0
+	o.Opens = o.Value[end+4]&tagOpens != 0 && o.Past == Present && o.Flags&(FlagTimestamps|flagsAnyReplica) == 0
 	o.Tentative, o.Capped = o.Value[end+4]&tagTentative != 0, o.Value[end+4]&tagCapped != 0
 	o.Flags, o.Value = o.Flags&^flagScanTag, o.Value[:end:end]
 }
@@ -79,15 +79,15 @@ type Opening struct {
 }
 
 // Append encodes the opening at the end of buf.
-func (o Opening) Append(buf []byte) []byte { return Stamps{o.Version, o.Due}.Append(buf) }
+func (o Opening) Append(buf []byte) []byte { return Timestamps{o.Version, o.Due}.Append(buf) }
 
 // CutTrailer takes off what follows the rows and the key in the page for a scan. What the page lacks is zero.
-func (a *Answer) CutTrailer(scan *Op) (s Stamps, o Opening) {
+func (resp *Response) CutTrailer(scan *Op) (s Timestamps, o Opening) {
 	switch {
-	case scan.Flags&FlagStamps != 0:
-		s = a.CutStamps()
-	case scan.Opens && a.Lag != 0:
-		cut := a.CutStamps()
+	case scan.Flags&FlagTimestamps != 0:
+		s = resp.CutTimestamps()
+	case scan.Opens && resp.Lag != 0:
+		cut := resp.CutTimestamps()
 		o = Opening{Version: cut.Before, Due: cut.Removed}
 	}
 	return s, o

@@ -47,36 +47,36 @@ func SessionsOf(steps []byte) (out []Session) {
 	return out
 }
 
-// StampSecond is a second in version stamps, which count milliseconds above their low 16 bits.
-const StampSecond = 1000 << 16
+// TimestampSecond is a second in version stamps, which count milliseconds above their low 16 bits.
+const TimestampSecond = 1000 << 16
 
-// StampAt returns the version stamp of a time. A clock before 1970 must not wrap around and use up all stamps.
-func StampAt(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
+// TimestampAt returns the version stamp of a time. A clock before 1970 must not wrap around and use up all stamps.
+func TimestampAt(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
 
-// TimeOf is the reverse of StampAt.
-func TimeOf(stamp uint64) time.Time { return time.UnixMilli(int64(stamp >> 16)) }
+// TimeOf is the reverse of TimestampAt.
+func TimeOf(timestamp uint64) time.Time { return time.UnixMilli(int64(timestamp >> 16)) }
 
-// Stamps end the payload of the OK or NotFound of a read with FlagStamps. Between two reads no row has come and gone if
+// Timestamps end the payload of the OK or NotFound of a read with FlagTimestamps. Between two reads no row has come and gone if
 // Removed of the second is not above Before of the first.
-type Stamps struct {
+type Timestamps struct {
 	Before  uint64 // the read has seen everything up to this stamp of the shard
 	Removed uint64 // it has seen no removal of the keys that it read above this one
 }
 
-const stampsSize = 16
+const timestampsSize = 16
 
 // Append encodes the stamps at the end of buf.
-func (s Stamps) Append(buf []byte) []byte {
+func (s Timestamps) Append(buf []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(buf, s.Before), s.Removed)
 }
 
-// CutStamps takes the stamps off the payload. If it is too short to have any, the result proves nothing.
-func (a *Answer) CutStamps() Stamps {
-	n := len(a.Payload) - stampsSize
+// CutTimestamps takes the stamps off the payload. If it is too short to have any, the result proves nothing.
+func (resp *Response) CutTimestamps() Timestamps {
+	n := len(resp.Payload) - timestampsSize
 	if n < 0 {
-		return Stamps{Removed: ^uint64(0)}
+		return Timestamps{Removed: ^uint64(0)}
 	}
-	s := Stamps{binary.BigEndian.Uint64(a.Payload[n:]), binary.BigEndian.Uint64(a.Payload[n+8:])}
-	a.Payload = a.Payload[:n:n]
+	s := Timestamps{binary.BigEndian.Uint64(resp.Payload[n:]), binary.BigEndian.Uint64(resp.Payload[n+8:])}
+	resp.Payload = resp.Payload[:n:n]
 	return s
 }

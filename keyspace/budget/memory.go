@@ -97,13 +97,13 @@ type Reservation struct {
 
 	// Owner is whose share of the keyspace it uses; see OwnerOf. It must be set before the reservation first grows.
 	Owner string
-	// Spillable says that the holder can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
+	// Spillable says that the holder can use a temporary file instead. Take then fails with ErrSpool above a quarter of the budget,
 	// because a larger request would have to wait until the node is nearly idle.
 	Spillable bool
 }
 
-// ErrSpill means that a response should be built in a temporary file.
-var ErrSpill = errors.New("the response is too large for memory")
+// ErrSpool means that a response should be built in a temporary file.
+var ErrSpool = errors.New("the response is too large for memory")
 
 // ForFile returns an empty reservation for the bytes of a temporary file.
 func ForFile() Reservation { return Reservation{pool: filePool} }
@@ -147,7 +147,7 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 	before, after, most := r.Size(), r.Size()+int64(bytes), limit*3/4
 	switch {
 	case r.Spillable && after > limit/4:
-		return ErrSpill
+		return ErrSpool
 	case after > most && r.pool == filePool:
 		return TooLarge("the request needs more than %d GiB of temporary files: read the keys in "+
 			"smaller parts", most>>30)

@@ -140,7 +140,7 @@ func repairRows(ctx context.Context, r rows.Tables, h rows.Head) (rows.Head, err
 	if h.Large.Decided {
 		h.Revision++
 	}
-	h.Large, h.Bytes, h.Pruned, h.Swept = rows.LargeChange{}, 0, rows.Position{}, rows.Position{}
+	h.Large, h.Bytes, h.Pruned, h.Purged = rows.LargeChange{}, 0, rows.Position{}, rows.Position{}
 	p := &repairer{rows: r, head: h, batch: r.NewBatch(&h), large: map[rows.Position]uint32{}}
 	for _, step := range []func(context.Context) error{
 		p.repairUsers, p.dropDerivedRows, p.repairKeys, p.dropChunks, p.dropBadLeases, p.addLostLeases,

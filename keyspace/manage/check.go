@@ -46,7 +46,7 @@ func (s *Manager) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, er
 
 func (s *Manager) check(ctx context.Context, r rows.Tables) (*pb.KeyspaceCheck, error) {
 	c := &checker{report: &pb.KeyspaceCheck{}, reported: map[string]int{}}
-	return c.report, s.inSnapshot(ctx, r, func(snap *snapshot) error {
+	return c.report, s.inSnapshot(ctx, r, func(snap *readSnapshot) error {
 		c.rows = r.From(snap)
 		for _, step := range []func(context.Context) error{
 			c.readHead, c.readLog, c.checkKeys, c.flush, c.checkChanges, c.checkChunks, c.checkLeases, c.checkAttachments, c.checkUsers, c.flush,
@@ -285,7 +285,7 @@ func (c *checker) checkVersion(key []byte, m rows.Meta, before rows.Position) {
 			}
 		})
 	}
-	if !c.hasHead || m.At.Compare(c.head.Swept) < 0 {
+	if !c.hasHead || m.At.Compare(c.head.Purged) < 0 {
 		return
 	}
 	if m.At.Rev > c.newest {
@@ -350,8 +350,8 @@ func (c *checker) checkChanges(ctx context.Context) error {
 	}
 	h := &c.head
 	want := rows.Position{Rev: h.Origin + 1}
-	if h.Swept.Compare(want) > 0 {
-		want = h.Swept
+	if h.Purged.Compare(want) > 0 {
+		want = h.Purged
 	}
 	reach := func(at rows.Position) {
 		if at.Rev > want.Rev && want.Step > 0 { // the revision may have ended there
@@ -371,7 +371,7 @@ func (c *checker) checkChanges(ctx context.Context) error {
 		case h.Large.Staging && ch.At.Rev == h.Revision+1:
 		case ch.At.Rev > c.newest:
 			c.problem("key %.128q has a change at revision %d, ahead of the head at revision %d", ch.Key, ch.At.Rev, h.Revision)
-		case ch.At.Compare(h.Swept) < 0:
+		case ch.At.Compare(h.Purged) < 0:
 			c.problem("key %.128q has a change at revision %d, which the head says was swept", ch.Key, ch.At.Rev)
 		default:
 			if c.unsettled(ch.Meta) && !ch.Live() && ch.At.Step >= h.Large.Next {

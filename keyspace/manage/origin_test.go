@@ -20,7 +20,7 @@ func TestAnOriginIsAboveAllEarlierOnesWhicheverBackupItStartsFrom(t *testing.T) 
 		"such a keyspace ahead of the clock": someDay.Add(time.Hour).UnixMicro(),
 	} {
 		const writes = 1_000_000 // between two activations
-		backups, seen := []rows.Head{{Origin: first, Revision: first, Birth: wire.StampAt(someDay)}}, first+writes
+		backups, seen := []rows.Head{{Origin: first, Revision: first, Birth: wire.TimestampAt(someDay)}}, first+writes
 		for i := 1; i < 20; i++ {
 			now := someDay.Add(time.Duration(i) * time.Minute)
 			from := backups[len(backups)-1]
@@ -32,7 +32,7 @@ func TestAnOriginIsAboveAllEarlierOnesWhicheverBackupItStartsFrom(t *testing.T) 
 				t.Fatalf("%s: activation %d begins at %d, and clients have seen %d", name, i, origin, seen)
 			}
 			seen = origin + writes
-			backups = append(backups, rows.Head{Origin: origin, Revision: origin + writes/2, Birth: wire.StampAt(now)})
+			backups = append(backups, rows.Head{Origin: origin, Revision: origin + writes/2, Birth: wire.TimestampAt(now)})
 		}
 	}
 }
@@ -47,7 +47,7 @@ func TestOriginsRiseAndStayBelowTheLimitWhateverTheClockSays(t *testing.T) {
 			t.Fatalf("at %s, the origin after revision %d is %d", now, known, origin)
 		}
 		known = origin + random.Int64N(1e9)
-		backups = append(backups, rows.Head{Origin: origin, Revision: known, Birth: wire.StampAt(now)})
+		backups = append(backups, rows.Head{Origin: origin, Revision: known, Birth: wire.TimestampAt(now)})
 	}
 }
 

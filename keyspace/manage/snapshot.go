@@ -24,14 +24,14 @@ const (
 	snapshotTimeout = 10 * time.Second
 )
 
-// snapshot reads the rows of a keyspace as they were at one moment. Its keys are routing keys, as those of rows are.
-type snapshot struct {
+// readSnapshot reads the rows of a keyspace as they were at one moment. Its keys are routing keys, as those of rows are.
+type readSnapshot struct {
 	views pb.ViewServiceServer
 	id    string
 }
 
 // inSnapshot calls read with a snapshot of all rows of a keyspace, and keeps the snapshot until read returns.
-func (s *Manager) inSnapshot(ctx context.Context, r rows.Tables, read func(*snapshot) error) error {
+func (s *Manager) inSnapshot(ctx context.Context, r rows.Tables, read func(*readSnapshot) error) error {
 	views, prefix := s.cfg.Views, r.Prefix[1:]
 	opening, cancel := context.WithTimeout(ctx, snapshotTimeout)
 	defer cancel()
@@ -57,7 +57,7 @@ func (s *Manager) inSnapshot(ctx context.Context, r rows.Tables, read func(*snap
 		defer cancel()
 		_, _ = views.CloseView(call, &pb.CloseViewRequest{ViewId: opened.ViewId}) // otherwise it expires
 	}()
-	return read(&snapshot{views, opened.ViewId})
+	return read(&readSnapshot{views, opened.ViewId})
 }
 
 // snapshotError keeps a lost snapshot from looking like a keyspace that does not exist.
@@ -73,7 +73,7 @@ func fromView(row *pb.Row) wire.Row {
 }
 
 // Scan implements rows.Source, without the options. It holds one page in memory.
-func (s *snapshot) Scan(ctx context.Context, span wire.Span, _ router.ScanOptions) iter.Seq2[wire.Row, error] {
+func (s *readSnapshot) Scan(ctx context.Context, span wire.Span, _ router.ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		for next := span.Start[1:]; len(next) > 0; {
 			page, err := s.views.ScanView(ctx, &pb.ScanViewRequest{ViewId: s.id, Start: next, End: span.End[1:]})
@@ -95,7 +95,7 @@ func (s *snapshot) Scan(ctx context.Context, span wire.Span, _ router.ScanOption
 }
 
 // Get implements rows.Source for up to 1,024 rows. The version of an absent row is 0. Keys in ascending order need the fewest calls.
-func (s *snapshot) Get(ctx context.Context, _ router.ReadMode, keys [][]byte) ([]wire.Row, error) {
+func (s *readSnapshot) Get(ctx context.Context, _ router.ReadMode, keys [][]byte) ([]wire.Row, error) {
 	wanted := make([][]byte, len(keys))
 	for i, key := range keys {
 		wanted[i] = key[1:]

@@ -120,10 +120,10 @@ func DecodeRecords(records []byte, visit func(key, value []byte)) error {
 type Checkpoint struct {
 	// Start is the offset up to which the shards have all writes of the log. The rows of the log begin there.
 	Start int64
-	// Fence is the highest fencing token that an indexer may have used.
-	Fence uint64
-	// Stamps tiles the keys up to IndexedEnd. A replica that has reached the timestamp of a key has its writes up to Start. 0 is unknown.
-	Stamps feed.Map[uint64]
+	// FencingToken is the highest fencing token that an indexer may have used.
+	FencingToken uint64
+	// Timestamps tiles the keys up to IndexedEnd. A replica that has reached the timestamp of a key has its writes up to Start. 0 is unknown.
+	Timestamps feed.Map[uint64]
 
 	RowVersion uint64 // the version of the row itself; not stored
 }
@@ -131,13 +131,13 @@ type Checkpoint struct {
 // maxCheckpointBytes has room for the timestamps of about a thousand shards. Those of further shards are left out.
 const maxCheckpointBytes = 64 << 10
 
-// UnknownStamps returns the timestamps of a new checkpoint.
-func UnknownStamps() feed.Map[uint64] { return feed.Map[uint64]{{End: IndexedEnd}} }
+// UnknownTimestamps returns the timestamps of a new checkpoint.
+func UnknownTimestamps() feed.Map[uint64] { return feed.Map[uint64]{{End: IndexedEnd}} }
 
 // PutCheckpoint replaces the checkpoint, provided that it has the version in c.
 func (b *Batch) PutCheckpoint(c *Checkpoint) {
-	value := appendInts(nil, c.Start, int64(c.Fence))
-	for _, p := range c.Stamps {
+	value := appendInts(nil, c.Start, int64(c.FencingToken))
+	for _, p := range c.Timestamps {
 		longer := append(appendInts(value, int64(p.Value), int64(len(p.End))), p.End...)
 		if len(longer) > maxCheckpointBytes {
 			break
@@ -151,23 +151,23 @@ func (b *Batch) PutCheckpoint(c *Checkpoint) {
 // DecodeCheckpoint decodes the row of a checkpoint. If the row is absent or damaged, it returns an empty checkpoint with the error.
 func DecodeCheckpoint(row wire.Row) (*Checkpoint, error) {
 	d := decode(row.Value)
-	c := &Checkpoint{Start: d.Varint(), Fence: uint64(d.Varint()), RowVersion: row.Version}
+	c := &Checkpoint{Start: d.Varint(), FencingToken: uint64(d.Varint()), RowVersion: row.Version}
 	from := ""
 	for len(d.Rest) > 0 && d.Err == nil {
-		stamp := uint64(d.Varint())
+		timestamp := uint64(d.Varint())
 		to := string(d.Take(int(d.Varint())))
 		if to <= from || to > IndexedEnd {
 			d.Fail("has keys out of order")
 		}
-		c.Stamps = c.Stamps.Add(from, to, stamp)
+		c.Timestamps = c.Timestamps.Add(from, to, timestamp)
 		from = to
 	}
 	if c.Start < 0 {
 		d.Fail("has a negative offset")
 	}
 	if d.Err != nil {
-		return &Checkpoint{Stamps: UnknownStamps(), RowVersion: row.Version}, d.err("checkpoint")
+		return &Checkpoint{Timestamps: UnknownTimestamps(), RowVersion: row.Version}, d.err("checkpoint")
 	}
-	c.Stamps = c.Stamps.Add(from, IndexedEnd, 0)
+	c.Timestamps = c.Timestamps.Add(from, IndexedEnd, 0)
 	return c, nil
 }

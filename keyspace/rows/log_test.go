@@ -15,8 +15,8 @@ func TestTheLayoutOfTheLogIsStable(t *testing.T) {
 	record.Put(r.CurrentKey([]byte("k")), []byte("v"))
 	record.Delete(r.UsersKey())
 	b.PutRecord(&h, record.Steps, true)
-	c := &Checkpoint{Start: 5, Fence: 2, Stamps: UnknownStamps()}
-	c.Stamps.Set("", "v", 9)
+	c := &Checkpoint{Start: 5, FencingToken: 2, Timestamps: UnknownTimestamps()}
+	c.Timestamps.Set("", "v", 9)
 	b.PutCheckpoint(c)
 	b.PutHead(r, &h)
 	var got []string
@@ -43,8 +43,8 @@ func FuzzTheLogAndTheCheckpoint(f *testing.F) {
 				t.Errorf("a record writes %q", key)
 			}
 		})
-		if c, _ := DecodeCheckpoint(wire.Row{Value: b}); !c.Stamps.Tiles("", IndexedEnd) {
-			t.Errorf("the timestamps are %v", c.Stamps)
+		if c, _ := DecodeCheckpoint(wire.Row{Value: b}); !c.Timestamps.Tiles("", IndexedEnd) {
+			t.Errorf("the timestamps are %v", c.Timestamps)
 		}
 	})
 }

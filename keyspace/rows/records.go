@@ -110,7 +110,7 @@ type Head struct {
 	Origin    int64    // the revision at which the keyspace was activated; it has no changes
 	Compacted int64    // reads below it are refused; -1 before the first compaction
 	Pruned    Position // the versions that the changes before it have replaced are deleted
-	Swept     Position // the change rows before it are deleted
+	Purged    Position // the change rows before it are deleted
 
 	Bytes      int64         // of all versions, see StoredSize
 	Quota      int64         // 0: none
@@ -159,7 +159,7 @@ func (h *Head) encode() []byte {
 	}
 	b := appendInts(make([]byte, 0, 96), layout, int64(h.State), int64(h.Birth), int64(h.Recovery), h.Revision, h.Origin,
 		h.Compacted,
-		h.Pruned.Rev, int64(h.Pruned.Step), h.Swept.Rev, int64(h.Swept.Step), h.Bytes, h.Quota, int64(h.HistoryAge),
+		h.Pruned.Rev, int64(h.Pruned.Step), h.Purged.Rev, int64(h.Purged.Step), h.Bytes, h.Quota, int64(h.HistoryAge),
 		int64(h.Sequencer), int64(h.Term), int64(h.LeaseClock), Flag(h.Large.Staging), Flag(h.Large.Decided), int64(h.Large.Next))
 	if layout >= layoutWithRequestLimits {
 		b = appendInts(b, h.Requests.txnOps, h.Requests.bytes)
@@ -184,7 +184,7 @@ func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 	h := Head{
 		State: State(d.Varint()), Birth: uint64(d.Varint()), Recovery: uint64(d.Varint()), Revision: d.Varint(), Origin: d.Varint(),
 		Compacted: d.Varint(),
-		Pruned:    d.position(), Swept: d.position(), Bytes: d.Varint(), Quota: d.Varint(), HistoryAge: time.Duration(d.Varint()),
+		Pruned:    d.position(), Purged: d.position(), Bytes: d.Varint(), Quota: d.Varint(), HistoryAge: time.Duration(d.Varint()),
 		Sequencer: uint64(d.Varint()), Term: uint64(d.Varint()), LeaseClock: time.Duration(d.Varint()),
 		Large: LargeChange{Staging: d.flag(), Decided: d.flag(), Next: uint32(d.Varint())}, RowVersion: rowVersion,
 	}
@@ -412,8 +412,8 @@ func IsDamage(err error) bool { return status.Code(err) == codes.DataLoss }
 
 // Cursor returns the position of the next change that the sweep has to look at. ok is false if the sweep is complete.
 func (h *Head) Cursor() (at Position, ok bool) {
-	if h.Swept.Rev < h.Compacted {
-		return h.Swept, true
+	if h.Purged.Rev < h.Compacted {
+		return h.Purged, true
 	}
 	return h.Pruned, h.Pruned.Rev <= h.Compacted
 }

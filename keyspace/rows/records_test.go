@@ -15,7 +15,7 @@ import (
 
 var (
 	sampleHead = Head{
-		State: Active, Birth: 2, Recovery: 3, Revision: 4, Origin: 1, Compacted: -1, Pruned: Position{5, 6}, Swept: Position{7, 8},
+		State: Active, Birth: 2, Recovery: 3, Revision: 4, Origin: 1, Compacted: -1, Pruned: Position{5, 6}, Purged: Position{7, 8},
 		Bytes: 9, Quota: 10, HistoryAge: 11, Sequencer: 12, Term: 13, LeaseClock: 14, Large: LargeChange{Decided: true, Next: 15},
 	}
 	sampleChange = Change{

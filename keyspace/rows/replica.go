@@ -18,8 +18,8 @@ import (
 // node, so they may be of any age. It applies whole batches in order, so a later read never sees an earlier state.
 type Replica struct {
 	Desc *base.Descriptor
-	// Stamp is a timestamp that the replica has reached: it has applied every write to its keys up to that version.
-	Stamp uint64
+	// Timestamp is a timestamp that the replica has reached: it has applied every write to its keys up to that version.
+	Timestamp uint64
 	// RemovedBy makes a read fail if the replica may have deleted one of its rows after this timestamp. 0 allows any deletion.
 	RemovedBy uint64
 	// Read appends the encoded response to a get or a scan to buf.
@@ -51,35 +51,35 @@ func ReplicaOf(ctx context.Context) *Replica {
 	return r
 }
 
-func (r *Replica) do(op wire.Op, buf []byte) (a wire.Answer, err error) {
+func (r *Replica) do(op wire.Op, buf []byte) (resp wire.Response, err error) {
 	op.Shard, op.Version = r.Desc.Shard, r.Desc.Epoch.Version
 	if r.RemovedBy != 0 {
-		op.Flags |= wire.FlagStamps
+		op.Flags |= wire.FlagTimestamps
 	}
-	_, err = wire.DecodeAnswer(r.Read(&op, buf), &a)
-	if err != nil || a.Flags&wire.FlagLocked != 0 || a.Code != wire.OK && a.Code != wire.NotFound {
-		return a, ErrNotLocal
+	_, err = wire.DecodeResponse(r.Read(&op, buf), &resp)
+	if err != nil || resp.Flags&wire.FlagLocked != 0 || resp.Code != wire.OK && resp.Code != wire.NotFound {
+		return resp, ErrNotLocal
 	}
 	if r.RemovedBy == 0 {
-		return a, nil
+		return resp, nil
 	}
-	stamps := a.CutStamps()
-	if reliesOnAbsence := op.Code == wire.OpScan || a.Code == wire.NotFound; reliesOnAbsence && stamps.Removed > r.RemovedBy {
-		return a, ErrNotLocal
+	timestamps := resp.CutTimestamps()
+	if reliesOnAbsence := op.Code == wire.OpScan || resp.Code == wire.NotFound; reliesOnAbsence && timestamps.Removed > r.RemovedBy {
+		return resp, ErrNotLocal
 	}
-	return a, nil
+	return resp, nil
 }
 
 // Get reads rows one by one. The version of an absent row is 0.
 func (r *Replica) Get(keys ...[]byte) ([]wire.Row, error) {
 	found := make([]wire.Row, len(keys))
 	for i, key := range keys {
-		a, err := r.do(wire.Op{Code: wire.OpGet, Key: key}, make([]byte, 0, 128))
+		resp, err := r.do(wire.Op{Code: wire.OpGet, Key: key}, make([]byte, 0, 128))
 		if err != nil {
 			return found, err
 		}
-		if a.Code == wire.OK {
-			found[i] = wire.Row{Key: key, Value: a.Payload, Version: a.Arg}
+		if resp.Code == wire.OK {
+			found[i] = wire.Row{Key: key, Value: resp.Payload, Version: resp.Arg}
 		}
 	}
 	return found, nil
@@ -126,16 +126,16 @@ func (r *Replica) readPage(ctx context.Context, span wire.Span, limit int, rever
 		op.Arg = wire.ScanArg(uint32(limit), uint32(cmp.Or(maxBytes, pageBytes)))
 		buf := rpc.GetBuffer(pageBytes + pageBytes/8)
 		defer rpc.PutBuffer(buf)
-		var a wire.Answer
-		a, err = r.do(op, buf)
-		a.Payload = bytes.Clone(a.Payload)
-		for encoded := a.Payload; err == nil && len(encoded) > 0; {
+		var resp wire.Response
+		resp, err = r.do(op, buf)
+		resp.Payload = bytes.Clone(resp.Payload)
+		for encoded := resp.Payload; err == nil && len(encoded) > 0; {
 			var row wire.Row
 			encoded, err = wire.DecodeRow(encoded, &row)
 			page = append(page, row)
 		}
-		result := scanqueue.Result{Rows: len(page), Bytes: len(a.Payload)}
-		more = a.Flags&wire.FlagMore != 0
+		result := scanqueue.Result{Rows: len(page), Bytes: len(resp.Payload)}
+		more = resp.Flags&wire.FlagMore != 0
 		switch {
 		case err != nil || more && len(page) == 0:
 			err = ErrNotLocal

@@ -198,16 +198,16 @@ func (r Tables) Get(ctx context.Context, mode router.ReadMode, keys ...[]byte) (
 	}
 	found := make([]wire.Row, len(keys))
 	var failure error
-	note := func(i int, a wire.Answer, err error) {
+	note := func(i int, resp wire.Response, err error) {
 		if err != nil {
 			failure = err
-		} else if a.Code == wire.OK {
-			found[i] = wire.Row{Key: keys[i], Value: a.Payload, Version: a.Arg}
+		} else if resp.Code == wire.OK {
+			found[i] = wire.Row{Key: keys[i], Value: resp.Payload, Version: resp.Arg}
 		}
 	}
 	if len(ops) == 1 {
-		a, err := r.Router.Do(ctx, ops[0])
-		note(0, a, err)
+		resp, err := r.Router.Do(ctx, ops[0])
+		note(0, resp, err)
 	} else {
 		r.Router.DoEach(ctx, ops, note)
 	}
@@ -398,13 +398,13 @@ var ErrRowExists = errors.New("a row exists already")
 
 // Run writes the batch, and returns the version of its rows.
 func (b *Batch) Run(ctx context.Context) (version uint64, err error) {
-	a, err := b.Rows.Router.Do(ctx, wire.Op{Code: wire.OpBatch, Key: b.first, Value: b.Steps})
+	resp, err := b.Rows.Router.Do(ctx, wire.Op{Code: wire.OpBatch, Key: b.first, Value: b.Steps})
 	switch {
 	case err != nil:
 		return 0, err
-	case a.Code != wire.ConditionFailed:
-		return a.Arg, nil
-	case bytes.Equal(wire.KeyOfStep(b.Steps, wire.FailureOf(a.Payload).Step), b.Rows.HeadKey()):
+	case resp.Code != wire.ConditionFailed:
+		return resp.Arg, nil
+	case bytes.Equal(wire.KeyOfStep(b.Steps, wire.FailureOf(resp.Payload).Step), b.Rows.HeadKey()):
 		return 0, ErrHeadChanged
 	}
 	return 0, ErrRowExists

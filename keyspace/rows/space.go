@@ -101,7 +101,7 @@ func refusals(ctx context.Context, r *router.Router, span wire.Span, upkeep int6
 		write := wire.Sub{Code: wire.OpPutFor, Key: key, Arg: uint64(upkeep)}
 		probes = append(probes, wire.Op{Code: wire.OpClaim, Key: key, Arg: probeOwner, Value: wire.ClaimValue(0, write.Append(nil))})
 	}
-	r.DoEach(ctx, probes, func(_ int, _ wire.Answer, err error) {
+	r.DoEach(ctx, probes, func(_ int, _ wire.Response, err error) {
 		refusing += int(Flag(errors.Is(err, kind)))
 	})
 	return refusing, len(probes)

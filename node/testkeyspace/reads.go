@@ -20,7 +20,7 @@ type readCounter struct {
 }
 
 // Send implements router.Sender.
-func (c *readCounter) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (c *readCounter) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	prefix, code := base.KeyspaceOf(op.Key), op.Code
 	_, rest, _ := bytes.Cut(op.Key[len(prefix):], []byte("/")) // after the id
 	if prefix == nil || len(rest) == 0 || code != wire.OpGet && code != wire.OpScan {
@@ -28,26 +28,26 @@ func (c *readCounter) Send(ctx context.Context, to base.StoreID, op *wire.Op, do
 		return
 	}
 	table, low := rest[0], op.Low
-	c.sender.Send(ctx, to, op, func(a wire.Answer, err error) {
-		if err == nil && a.Code == wire.OK {
+	c.sender.Send(ctx, to, op, func(resp wire.Response, err error) {
+		if err == nil && resp.Code == wire.OK {
 			c.mu.Lock()
-			n := rowsIn(code, &a)
+			n := rowsIn(code, &resp)
 			c.rows[table] += n
 			if low {
 				c.low += n
 			}
 			c.mu.Unlock()
 		}
-		done(a, err)
+		done(resp, err)
 	})
 }
 
-func rowsIn(code wire.OpCode, a *wire.Answer) (n int) {
+func rowsIn(code wire.OpCode, resp *wire.Response) (n int) {
 	if code == wire.OpGet {
 		return 1
 	}
 	var row wire.Row
-	for page, _ := a.Page(); len(page) > 0; n++ {
+	for page, _ := resp.Page(); len(page) > 0; n++ {
 		page, _ = wire.DecodeRow(page, &row) // the router reports a bad page
 	}
 	return n

@@ -111,7 +111,7 @@ func (f *Fixture) start() {
 		Replica: func(key []byte) *rows.Replica {
 			for _, f := range store.Feeds(wire.SpanOf(key)) {
 				if at, err := f.Position(); err == nil {
-					return &rows.Replica{Desc: f.Desc, Stamp: at.Stamp, Read: store.Read, Seek: store.SeekRows, Scans: scans}
+					return &rows.Replica{Desc: f.Desc, Timestamp: at.Timestamp, Read: store.Read, Seek: store.SeekRows, Scans: scans}
 				}
 			}
 			return nil

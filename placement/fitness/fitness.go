@@ -28,10 +28,10 @@ const (
 	mostMissed = 2
 	// slowLinkAfter is the number of intervals in a row after which a link's delay counts.
 	slowLinkAfter = 6
-	// A node rests until it has been well for firstRest. That time doubles with each relapse, up to longestRest. A node that has
-	// been well for twice longestRest starts over.
-	firstRest   = 15 * time.Second
-	longestRest = 30 * time.Minute
+	// A node rests until it has been well for firstCoolDown. That time doubles with each relapse, up to longestCoolDown. A node that has
+	// been well for twice longestCoolDown starts over.
+	firstCoolDown   = 15 * time.Second
+	longestCoolDown = 30 * time.Minute
 
 	causeSlowLinks = "slow links"
 	causeSlowCPU   = "a slow CPU"
@@ -70,7 +70,7 @@ type Config struct {
 // Verdict is what a node thinks of itself.
 type Verdict struct {
 	// Fault names the cause and the remedy while the node is slow. Resting does so until the node takes leaderships again.
-	Fault, Resting string
+	Fault, CoolingDown string
 }
 
 // score rises by two in each interval that shows a fault, and falls by one in each other. So a fault that comes and goes adds up too.
@@ -113,7 +113,7 @@ type Monitor struct {
 	lastCause string
 	judgedAt  time.Duration // Boot time
 	faultAt   time.Duration // likewise
-	rest      time.Duration // how long the node must be well after faultAt
+	coolDown  time.Duration // how long the node must be well after faultAt
 }
 
 // New returns a Monitor. It measures nothing before Run.
@@ -173,17 +173,17 @@ func (m *Monitor) step(now, late time.Duration) {
 	p := m.measure(late)
 	m.load.measure(p, now)
 	was, v := m.Verdict(), m.judge(p, now)
-	p.own.resting = v.Resting != ""
-	p.own.clogged = p.own.resting && m.lastCause == causeSlowLinks
+	p.own.coolingDown = v.CoolingDown != ""
+	p.own.clogged = p.own.coolingDown && m.lastCause == causeSlowLinks
 	p.own.blamesLoad = m.load.blames(p, was, v, m.lastCause)
 	m.picture.Store(p)
 	m.verdict.Store(&v)
-	m.cfg.Links.SetVitals(p.own.encode(), p.own.resting && len(p.peers) >= 2)
+	m.cfg.Links.SetVitals(p.own.encode(), p.own.coolingDown && len(p.peers) >= 2)
 	switch {
-	case was.Resting == "" && v.Resting != "":
-		m.cfg.Logger.Warn("this node is slow, so it gives up its leaderships", "reason", v.Resting)
+	case was.CoolingDown == "" && v.CoolingDown != "":
+		m.cfg.Logger.Warn("this node is slow, so it gives up its leaderships", "reason", v.CoolingDown)
 		m.cfg.OnChange()
-	case was.Resting != "" && v.Resting == "":
+	case was.CoolingDown != "" && v.CoolingDown == "":
 		m.cfg.Logger.Info("this node accepts leaderships again")
 		m.cfg.OnChange()
 	}
@@ -192,7 +192,7 @@ func (m *Monitor) step(now, late time.Duration) {
 func (m *Monitor) measure(late time.Duration) *picture {
 	last := m.picture.Load().own
 	own := &vitals{
-		resting: last.resting, disk: m.cfg.DiskLevel(), sync: m.cfg.SyncTime(), cpu: (last.cpu + late) / 2,
+		coolingDown: last.coolingDown, disk: m.cfg.DiskLevel(), sync: m.cfg.SyncTime(), cpu: (last.cpu + late) / 2,
 		delays: make(map[base.StoreID]time.Duration),
 	}
 	p := &picture{self: m.cfg.Self, own: own, peers: make(map[base.StoreID]*vitals)}
@@ -237,15 +237,15 @@ func (m *Monitor) judge(p *picture, now time.Duration) (v Verdict) {
 	}
 	if v.Fault != "" {
 		switch well := now - m.faultAt; {
-		case m.rest == 0 || well >= 2*longestRest:
-			m.rest = firstRest
-		case well >= m.rest:
-			m.rest = ctxutil.Backoff{Most: longestRest}.After(m.rest)
+		case m.coolDown == 0 || well >= 2*longestCoolDown:
+			m.coolDown = firstCoolDown
+		case well >= m.coolDown:
+			m.coolDown = ctxutil.Backoff{Most: longestCoolDown}.After(m.coolDown)
 		}
 		m.lastFault, m.lastCause, m.faultAt = v.Fault, cause, now
 	}
-	if now-m.faultAt < m.rest && p.mayRest() {
-		v.Resting = m.lastFault
+	if now-m.faultAt < m.coolDown && p.mayCoolDown() {
+		v.CoolingDown = m.lastFault
 	}
 	return v
 }

@@ -61,7 +61,7 @@ func newWorld(nodes base.StoreID) *world {
 }
 
 // run lets time pass, and returns the nodes that rest then.
-func (w *world) run(d time.Duration) (resting string) {
+func (w *world) run(d time.Duration) (coolingDown string) {
 	for range d / interval {
 		w.now += interval
 		for i, m := range w.monitors {
@@ -69,14 +69,14 @@ func (w *world) run(d time.Duration) (resting string) {
 		}
 	}
 	for i, m := range w.monitors {
-		if m.Verdict().Resting != "" {
-			resting += fmt.Sprint(i + 1)
+		if m.Verdict().CoolingDown != "" {
+			coolingDown += fmt.Sprint(i + 1)
 		}
 	}
-	return resting
+	return coolingDown
 }
 
-func TestOnlyTheNodeAtFaultRests(t *testing.T) {
+func TestOnlyTheNodeAtFaultCoolsDown(t *testing.T) {
 	const slow = 300 * time.Millisecond
 	for _, tc := range []struct {
 		name, ofThree, ofFive, reason string
@@ -134,14 +134,14 @@ func TestASilentLinkHasNoDelayInTheReason(t *testing.T) {
 	}
 }
 
-func TestARestDoublesWithEachRelapse(t *testing.T) {
+func TestACoolDownDoublesWithEachRelapse(t *testing.T) {
 	w := newWorld(3)
-	for _, rest := range []time.Duration{firstRest, 2 * firstRest, 4 * firstRest} {
+	for _, coolDown := range []time.Duration{firstCoolDown, 2 * firstCoolDown, 4 * firstCoolDown} {
 		w.sync[1] = time.Second
 		w.run(time.Minute)
 		w.sync[1] = 0
-		if before, after := w.run(rest-interval), w.run(interval); before != "1" || after != "" {
-			t.Errorf("%q rest just before %s have passed, and %q afterwards", before, rest, after)
+		if before, after := w.run(coolDown-interval), w.run(interval); before != "1" || after != "" {
+			t.Errorf("%q rest just before %s have passed, and %q afterwards", before, coolDown, after)
 		}
 	}
 }
@@ -166,29 +166,29 @@ func TestLeadersDoNotMoveInCircles(t *testing.T) {
 	}
 }
 
-func TestLoadThatMeetsAnUnknownLimitCostsOneRest(t *testing.T) {
+func TestLoadThatMeetsAnUnknownLimitCostsOneCoolDown(t *testing.T) {
 	for name, slowDown := range map[string]func(w *world, id int, by time.Duration){
 		"CPU":   func(w *world, id int, by time.Duration) { w.late[id] = by },
 		"links": func(w *world, id int, by time.Duration) { w.delay[id][0] = by },
 	} {
 		w := newWorld(3)
 		w.load[0] = 1 << 10
-		hot, rests := 1, 0
+		hot, coolDowns := 1, 0
 		for second := 1; second < 1000; second++ {
 			w.load[hot] = 1 << 20
 			slowDown(w, hot, 300*time.Millisecond)
-			resting := strings.Contains(w.run(interval), fmt.Sprint(hot))
+			coolingDown := strings.Contains(w.run(interval), fmt.Sprint(hot))
 			w.load[hot] = 0
 			slowDown(w, hot, 0)
-			if resting {
-				rests++
+			if coolingDown {
+				coolDowns++
 			}
-			if resting || second%200 == 0 { // balance moves it too
+			if coolingDown || second%200 == 0 { // balance moves it too
 				hot = hot%3 + 1
 			}
 		}
-		if rests != 1 {
-			t.Errorf("%s: the load has caused %d rests", name, rests)
+		if coolDowns != 1 {
+			t.Errorf("%s: the load has caused %d rests", name, coolDowns)
 		}
 		slowDown(w, 3, 300*time.Millisecond)
 		if got := w.run(12 * time.Second); got != "3" {
@@ -197,7 +197,7 @@ func TestLoadThatMeetsAnUnknownLimitCostsOneRest(t *testing.T) {
 	}
 }
 
-func TestSlowLinksCountWhileAPeerRestsForAnotherReason(t *testing.T) {
+func TestSlowLinksCountWhileAPeerCoolsDownForAnotherReason(t *testing.T) {
 	w := newWorld(3)
 	w.sync[1] = time.Second
 	w.run(12 * time.Second)
@@ -249,7 +249,7 @@ func TestMissedIntervalsCountUnlessTheyAreOnePause(t *testing.T) {
 
 func FuzzVitals(f *testing.F) {
 	golden := (&vitals{
-		resting: true, sync: 300 * time.Millisecond, cpu: time.Millisecond, delays: map[base.StoreID]time.Duration{2: 0, 3: silent},
+		coolingDown: true, sync: 300 * time.Millisecond, cpu: time.Millisecond, delays: map[base.StoreID]time.Duration{2: 0, 3: silent},
 	}).encode()
 	if got := hex.EncodeToString(golden); got != "01ac020102020003e0d403" {
 		f.Errorf("the encoding has changed to %s", got)

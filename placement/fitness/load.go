@@ -31,10 +31,10 @@ type Usage interface {
 
 // loadWatch decides whether the load explains a node's delays. Only Monitor.Run uses it.
 type loadWatch struct {
-	usage           Usage
-	at, cpuTime     time.Duration // Boot time and CPU time of the last measurement
-	blamedUntil     time.Duration
-	restedUnderLoad bool // the node carried most of the load when it last began to rest, for its CPU or its links
+	usage               Usage
+	at, cpuTime         time.Duration // Boot time and CPU time of the last measurement
+	blamedUntil         time.Duration
+	cooledDownUnderLoad bool // the node carried most of the load when it last began to rest, for its CPU or its links
 }
 
 // measure completes a picture. The costly measurements are taken only while some node is delayed.
@@ -53,7 +53,7 @@ func (l *loadWatch) measure(p *picture, now time.Duration) {
 	p.atCPULimit = p.own.cpu > cpuContended && !p.peersHaveMoreCPU(usedPerSecond)
 
 	slowed := p.own.cpu > cpuLimit || len(p.badLinks(furtherDelayLimit)) > 0
-	p.loadFollowed = now < l.blamedUntil && slowed && !p.own.resting && p.carriesTheLoad()
+	p.loadFollowed = now < l.blamedUntil && slowed && !p.own.coolingDown && p.carriesTheLoad()
 	if p.loadFollowed || p.anyPeer(func(id base.StoreID) bool { return p.peers[id].blamesLoad }) {
 		l.blamedUntil = now + blameLoadFor
 	}
@@ -61,11 +61,11 @@ func (l *loadWatch) measure(p *picture, now time.Duration) {
 
 // blames reports whether the node has evidence against the load, after the verdict has changed from was to v.
 func (l *loadWatch) blames(p *picture, was, v Verdict, cause string) bool {
-	if was.Resting == "" && v.Resting != "" {
-		l.restedUnderLoad = (cause == causeSlowCPU || cause == causeSlowLinks) && p.carriesTheLoad()
+	if was.CoolingDown == "" && v.CoolingDown != "" {
+		l.cooledDownUnderLoad = (cause == causeSlowCPU || cause == causeSlowLinks) && p.carriesTheLoad()
 	}
-	curedByRest := l.restedUnderLoad && v.Resting != "" && v.Fault == ""
-	return curedByRest || p.loadFollowed
+	curedByCoolDown := l.cooledDownUnderLoad && v.CoolingDown != "" && v.Fault == ""
+	return curedByCoolDown || p.loadFollowed
 }
 
 // peersHaveMoreCPU reports whether most peers could use half as much CPU time again. One that does not say counts as this node's equal.

@@ -27,12 +27,12 @@ const (
 
 // vitals is what a node measures, and tells its peers.
 type vitals struct {
-	resting bool                           // it has given up its leaderships
-	clogged bool                           // it rests because its links were slow
-	disk    uint8                          // its engine.SpaceLevel
-	sync    time.Duration                  // of its disk
-	cpu     time.Duration                  // how late its timers fire
-	delays  map[base.StoreID]time.Duration // of the link from each peer
+	coolingDown bool                           // it has given up its leaderships
+	clogged     bool                           // it rests because its links were slow
+	disk        uint8                          // its engine.SpaceLevel
+	sync        time.Duration                  // of its disk
+	cpu         time.Duration                  // how late its timers fire
+	delays      map[base.StoreID]time.Duration // of the link from each peer
 
 	// See load.go.
 	blamesLoad bool          // it has evidence that the load makes its leader slow
@@ -50,7 +50,7 @@ func (v *vitals) delayed() bool {
 // clogged, and bit 4 is blamesLoad.
 func (v *vitals) encode() (b []byte) {
 	flags := uint64(v.disk) << 1
-	if v.resting {
+	if v.coolingDown {
 		flags |= 1
 	}
 	if v.clogged {
@@ -85,7 +85,7 @@ func decode(b []byte) *vitals {
 	}
 	flags := number()
 	v := &vitals{
-		resting: flags&1 != 0, clogged: flags&8 != 0, blamesLoad: flags&16 != 0, disk: uint8(flags >> 1 & 3),
+		coolingDown: flags&1 != 0, clogged: flags&8 != 0, blamesLoad: flags&16 != 0, disk: uint8(flags >> 1 & 3),
 		sync: duration(), cpu: duration(), delays: make(map[base.StoreID]time.Duration),
 	}
 	for left := number(); ok && left > 0; left-- {
@@ -204,7 +204,7 @@ func (p *picture) halfConnected() string {
 // leaders from node to node. The same holds once the load is known to be the cause.
 func (p *picture) scoreLinks(last map[base.StoreID]linkScores, missed int) {
 	limit, further := delayLimit, furtherDelayLimit
-	relievesPeer := !p.own.resting && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged })
+	relievesPeer := !p.own.coolingDown && p.anyPeer(func(id base.StoreID) bool { return p.peers[id].clogged })
 	if relievesPeer || p.overloaded() {
 		limit, further = blockedAfter, blockedAfter
 	}
@@ -244,11 +244,11 @@ func (p *picture) slowLinks() string {
 // mayLead reports whether a peer would be a good leader, as far as this node knows.
 func (p *picture) mayLead(id base.StoreID) bool {
 	v := p.peers[id]
-	return v == nil || !v.resting
+	return v == nil || !v.coolingDown
 }
 
-// mayRest reports whether a peer can lead instead. If all nodes want to rest, the one with the lowest id does not.
-func (p *picture) mayRest() bool {
+// mayCoolDown reports whether a peer can lead instead. If all nodes want to rest, the one with the lowest id does not.
+func (p *picture) mayCoolDown() bool {
 	return p.anyPeer(func(id base.StoreID) bool { return p.mayLead(id) || id < p.self })
 }
 

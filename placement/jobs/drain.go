@@ -20,16 +20,16 @@ const (
 	drainWalk = 2 * time.Minute // for one walk of the index, which takes as long as the index is large
 	// A walk is made at most a twentieth of the time.
 	drainWalkShare = 20
-	drainRest      = 10 * time.Second // before a shard whose move was refused or undone is tried again
+	drainCoolDown  = 10 * time.Second // before a shard whose move was refused or undone is tried again
 )
 
 // drainTask is a running drain.
 type drainTask struct {
 	*task
-	movers  map[base.ShardID]*mover
-	resting map[base.ShardID]restingMove
-	planned time.Duration // Boot time of the last plan
-	watch   placement.StallDetector
+	movers    map[base.ShardID]*mover
+	postponed map[base.ShardID]postponedMove
+	planned   time.Duration // Boot time of the last plan
+	watch     placement.StallDetector
 
 	walked time.Duration // Boot time of the last walk of the index
 	took   time.Duration // by it
@@ -37,7 +37,7 @@ type drainTask struct {
 	extra map[base.ShardID]*base.Descriptor
 }
 
-type restingMove struct {
+type postponedMove struct {
 	why   string
 	until time.Duration // Boot time
 	// routine means that the shard was only busy with other work, which is no obstacle that an operator must hear of.
@@ -46,7 +46,7 @@ type restingMove struct {
 
 func newDrainTask(t *task) *drainTask {
 	return &drainTask{
-		task: t, movers: make(map[base.ShardID]*mover), resting: make(map[base.ShardID]restingMove), planned: -drainLook, walked: -drainWalk,
+		task: t, movers: make(map[base.ShardID]*mover), postponed: make(map[base.ShardID]postponedMove), planned: -drainLook, walked: -drainWalk,
 	}
 }
 
@@ -76,13 +76,13 @@ func (d *drainTask) yield(busy *placement.BusyError) {
 	})
 }
 
-func (d *drainTask) rest(id base.ShardID, why string) {
-	d.resting[id] = restingMove{why: cmp.Or(why, "the move was cancelled"), until: d.r.clock.Boot() + drainRest}
+func (d *drainTask) coolDown(id base.ShardID, why string) {
+	d.postponed[id] = postponedMove{why: cmp.Or(why, "the move was cancelled"), until: d.r.clock.Boot() + drainCoolDown}
 }
 
 // giveWay leaves a shard alone that other work is changing.
 func (d *drainTask) giveWay(id base.ShardID, why string) {
-	d.resting[id] = restingMove{why: why, until: d.r.clock.Boot() + drainRest, routine: true}
+	d.postponed[id] = postponedMove{why: why, until: d.r.clock.Boot() + drainCoolDown, routine: true}
 }
 
 // picker returns the function for DrainInput.Pick.
@@ -92,7 +92,7 @@ func (d *drainTask) picker() func(*base.Descriptor, map[base.StoreID]placement.N
 		pick = placement.PickTarget
 	}
 	return func(desc *base.Descriptor, nodes map[base.StoreID]placement.NodeStatus) (base.StoreID, string) {
-		if r := d.resting[desc.Shard]; r.routine {
+		if r := d.postponed[desc.Shard]; r.routine {
 			return d.job.Spec.From, r.why
 		}
 		return pick(desc, nodes)
@@ -101,9 +101,9 @@ func (d *drainTask) picker() func(*base.Descriptor, map[base.StoreID]placement.N
 
 // coolingDown returns the shards that are still in their cool-down, each with the reason, and forgets the others.
 func (d *drainTask) coolingDown(now time.Duration) map[base.ShardID]string {
-	maps.DeleteFunc(d.resting, func(_ base.ShardID, r restingMove) bool { return now >= r.until })
-	out := make(map[base.ShardID]string, len(d.resting))
-	for id, r := range d.resting {
+	maps.DeleteFunc(d.postponed, func(_ base.ShardID, r postponedMove) bool { return now >= r.until })
+	out := make(map[base.ShardID]string, len(d.postponed))
+	for id, r := range d.postponed {
 		out[id] = r.why
 	}
 	return out
@@ -159,8 +159,8 @@ func (d *drainTask) plan(ctx context.Context) {
 		Pick:  d.picker(),
 		Watch: d.watch, Now: d.r.clock.Boot(), Limits: d.r.limits,
 	}
-	w.Resting = d.coolingDown(w.Now)
-	maps.DeleteFunc(w.Resting, func(id base.ShardID, _ string) bool { return d.resting[id].routine })
+	w.CoolingDown = d.coolingDown(w.Now)
+	maps.DeleteFunc(w.CoolingDown, func(id base.ShardID, _ string) bool { return d.postponed[id].routine })
 	a := placement.NextDrain(d.job, w)
 	d.watch = d.watch.See(a.At, w.Now)
 	if d.job.Done != a.Done || d.job.Total != a.Total {
@@ -212,7 +212,7 @@ func (d *drainTask) begin(ctx context.Context, m placement.Move, nodes map[base.
 		return
 	}
 	if err != nil {
-		d.rest(m.Shard, err.Error())
+		d.coolDown(m.Shard, err.Error())
 		return
 	}
 	from := placement.MoveJob(d.job, &m).Spec.From
@@ -228,7 +228,7 @@ func (d *drainTask) begin(ctx context.Context, m placement.Move, nodes map[base.
 			d.giveWay(m.Shard, err.Error())
 			return
 		}
-		d.rest(m.Shard, err.Error())
+		d.coolDown(m.Shard, err.Error())
 		return
 	}
 	m.Replica, m.Learner, m.Steps = planned.Replica, planned.Spec.Learner, planned.Steps
@@ -330,13 +330,13 @@ func (r *Runner) shardsToScatter(ctx context.Context, s *placement.JobSpec) (out
 	}
 }
 
-func (r *Runner) scatterInput(ctx context.Context, shards []placement.ScatterShard, resting map[base.ShardID]string) (
+func (r *Runner) scatterInput(ctx context.Context, shards []placement.ScatterShard, coolingDown map[base.ShardID]string) (
 	placement.ScatterInput, error) {
 	nodes, err := r.cluster.Nodes(ctx)
 	if err != nil {
 		return placement.ScatterInput{}, err
 	}
-	w := placement.ScatterInput{Nodes: nodes, Shards: shards, Resting: resting, Fits: r.cluster.Fits(), Ranks: ranksOf(r.cluster)}
+	w := placement.ScatterInput{Nodes: nodes, Shards: shards, CoolingDown: coolingDown, Fits: r.cluster.Fits(), Ranks: ranksOf(r.cluster)}
 	if c, ok := r.cluster.(copysetCluster); ok {
 		w.Copysets = c.Copysets()
 	}
@@ -363,11 +363,11 @@ func (s *scatterTask) plan(ctx context.Context) {
 		return
 	}
 	shards, err := s.r.shardsToScatter(look, &s.job.Spec)
-	resting := s.coolingDown(s.r.clock.Boot())
+	coolingDown := s.coolingDown(s.r.clock.Boot())
 	var w placement.ScatterInput
 	if err == nil {
 		s.refreshMoved(look, shards)
-		w, err = s.r.scatterInput(look, shards, resting)
+		w, err = s.r.scatterInput(look, shards, coolingDown)
 	}
 	if err != nil {
 		s.logf("the scatter job cannot read the state of the cluster", "err", err)
@@ -435,13 +435,13 @@ func (s *scatterTask) refreshMoved(ctx context.Context, shards []placement.Scatt
 func (s *scatterTask) lead(ctx context.Context, id base.ShardID, to base.StoreID) {
 	call, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
-	if at, again := s.tried[id]; again && s.r.clock.Boot()-at < drainRest {
+	if at, again := s.tried[id]; again && s.r.clock.Boot()-at < drainCoolDown {
 		// Its leader is not where the last transfer brought it, or that has not been reported yet.
-		s.rest(id, "the shard's leadership was just transferred")
+		s.coolDown(id, "the shard's leadership was just transferred")
 		return
 	}
 	if err := s.r.cluster.Transfer(call, id, to); err != nil {
-		s.rest(id, err.Error())
+		s.coolDown(id, err.Error())
 		return
 	}
 	s.tried[id] = s.r.clock.Boot()
@@ -459,7 +459,7 @@ func (d *drainTask) stepMoves(ctx context.Context) bool {
 		}
 		delete(d.movers, m.Shard)
 		if m.State != placement.JobDone {
-			d.rest(m.Shard, m.Error)
+			d.coolDown(m.Shard, m.Error)
 		} else {
 			delete(d.extra, m.Shard)
 		}

@@ -458,8 +458,8 @@ func (c *fakeCluster) Merge(ctx context.Context, left, right base.ShardID, note 
 	return c.mu.lost // the answer
 }
 
-// patience bounds every wait for a condition; it is never what a passing test waits for.
-const patience = time.Minute
+// waitTimeout bounds every wait for a condition; it is never what a passing test waits for.
+const waitTimeout = time.Minute
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
@@ -469,7 +469,7 @@ func callErrorf(kind error, format string, args ...any) error {
 }
 
 func testContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -478,7 +478,7 @@ func testContext(t *testing.T) context.Context {
 func eventually(t *testing.T, what string, f func(ctx context.Context) error) {
 	t.Helper()
 	ctx := testContext(t)
-	testutil.Poll{Limit: patience, Every: 5 * time.Millisecond}.Succeeds(t, func() error {
+	testutil.Poll{Limit: waitTimeout, Every: 5 * time.Millisecond}.Succeeds(t, func() error {
 		if err := f(ctx); err != nil {
 			return fmt.Errorf("%s: %w", what, err)
 		}

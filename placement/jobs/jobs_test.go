@@ -464,7 +464,7 @@ func TestAMergeAlignsTheReplicasFirst(t *testing.T) {
 	}
 }
 
-func TestAMergeWhoseAnswerIsLostIsDoneOnce(t *testing.T) {
+func TestAMergeWhoseResponseIsLostIsDoneOnce(t *testing.T) {
 	b := newBench(t)
 	b.fakeCluster.mu.lost = callErrorf(nil, "the answer was lost")
 	r, _ := b.runner(4)
@@ -610,7 +610,7 @@ func TestShardsAreSplitAtKeysWhereverTheyLie(t *testing.T) {
 	}
 }
 
-func TestASplitIsDoneOnceEvenIfItsAnswerIsLost(t *testing.T) {
+func TestASplitIsDoneOnceEvenIfItsResponseIsLost(t *testing.T) {
 	b := newBench(t)
 	b.fakeCluster.mu.lost = callErrorf(nil, "the answer was lost")
 	r, _ := b.runner(4)

@@ -27,14 +27,14 @@ import (
 const (
 	// mergeAttempts is how many attempts a job makes that the shards turn down.
 	mergeAttempts = 5
-	mergePatience = 2 * time.Minute
+	mergeTimeout  = 2 * time.Minute
 )
 
 // mergeTask is a running merge.
 type mergeTask struct {
 	*drainTask // for the moves that align the replicas
 	attempt    *merging
-	tries      int
+	attempts   int
 	since      time.Duration // Boot time of the first look
 	pause      time.Duration // Boot time before which no attempt is made
 	trouble    string
@@ -185,7 +185,7 @@ func (t *mergeTask) begin(ctx context.Context, left *base.Descriptor) {
 			return
 		}
 		t.drainTask.begin(look, move, nodes)
-		if why, resting := t.resting[move.Shard]; resting {
+		if why, coolingDown := t.postponed[move.Shard]; coolingDown {
 			t.fail("the replicas of the two shards cannot be moved to the same nodes: " + why.why)
 		}
 		return
@@ -196,7 +196,7 @@ func (t *mergeTask) begin(ctx context.Context, left *base.Descriptor) {
 	first := ""
 	a.phase.Store(&first)
 	t.attempt = a
-	t.tries++
+	t.attempts++
 	spec := t.job.Spec
 	go func() {
 		a.result <- t.r.cluster.Merge(call, spec.Shard, spec.Right, func(phase string) { a.phase.Store(&phase) })
@@ -207,7 +207,7 @@ func (t *mergeTask) begin(ctx context.Context, left *base.Descriptor) {
 func (t *mergeTask) align(ctx context.Context) {
 	mover := t.job.Moves[0].Shard
 	if t.stepMoves(ctx) {
-		if why, resting := t.resting[mover]; resting && t.job.State == placement.JobRunning {
+		if why, coolingDown := t.postponed[mover]; coolingDown && t.job.State == placement.JobRunning {
 			t.fail("the replicas of the two shards could not be moved to the same nodes: " + why.why)
 			return
 		}
@@ -238,10 +238,10 @@ func (t *mergeTask) attemptEnded(err error) {
 		return
 	}
 	t.trouble = err.Error()
-	t.pause = t.r.clock.Boot() + ctxutil.Backoff{First: backoff, Most: 8 * backoff}.At(t.tries-1)
+	t.pause = t.r.clock.Boot() + ctxutil.Backoff{First: backoff, Most: 8 * backoff}.At(t.attempts-1)
 	t.logf("a merge attempt failed", "reason", t.trouble)
 	switch {
-	case errors.Is(err, ErrRefused), errors.Is(err, ErrAborted) && t.tries >= mergeAttempts:
+	case errors.Is(err, ErrRefused), errors.Is(err, ErrAborted) && t.attempts >= mergeAttempts:
 		t.fail(t.trouble)
 	default:
 		t.stuck(err)
@@ -251,7 +251,7 @@ func (t *mergeTask) attemptEnded(err error) {
 // stuck fails the job if it has come no further for long.
 func (t *mergeTask) stuck(err error) {
 	t.trouble = err.Error()
-	if stuck := t.r.clock.Boot() - t.since; stuck >= mergePatience {
+	if stuck := t.r.clock.Boot() - t.since; stuck >= mergeTimeout {
 		t.fail(fmt.Sprintf("no progress for %s: %s", stuck.Round(time.Second), t.trouble))
 		return
 	}

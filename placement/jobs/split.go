@@ -21,17 +21,17 @@ import (
 const (
 	// splitAtOnce is how many keys one command contains.
 	splitAtOnce = 64
-	// splitPatience is how long a split may make no progress.
-	splitPatience = 2 * time.Minute
-	splitTimeout  = 30 * time.Second
+	// splitStallTimeout is how long a split may make no progress.
+	splitStallTimeout = 2 * time.Minute
+	splitTimeout      = 30 * time.Second
 )
 
 // splitTask is a running split.
 type splitTask struct {
 	*task
-	since   time.Duration // Boot time of the last progress, or of the first look
-	rest    time.Duration // Boot time before which nothing is tried again
-	trouble string
+	since     time.Duration // Boot time of the last progress, or of the first look
+	notBefore time.Duration // Boot time before which nothing is tried again
+	trouble   string
 }
 
 // planSplit checks a split against the shard as it is.
@@ -84,7 +84,7 @@ func (s *splitTask) step(ctx context.Context) {
 		s.steps(splitSteps(s.job, placement.StepSkipped, ""))
 		s.finish(placement.JobCancelled, s.job.Error)
 		return
-	case now < s.rest || !s.r.leadsAt(s.term):
+	case now < s.notBefore || !s.r.leadsAt(s.term):
 		return
 	}
 	before := s.job.Done
@@ -101,12 +101,12 @@ func (s *splitTask) step(ctx context.Context) {
 		s.steps(splitSteps(s.job, placement.StepFailed, ""))
 		s.finish(placement.JobFailed, err.Error())
 	case err != nil && ctx.Err() == nil:
-		s.rest = s.r.clock.Boot() + backoff
+		s.notBefore = s.r.clock.Boot() + backoff
 		if text := err.Error(); text != s.trouble {
 			s.trouble = text
 			s.logf("a split attempt failed", "reason", text)
 		}
-		if stuck := s.r.clock.Boot() - s.since; stuck >= splitPatience {
+		if stuck := s.r.clock.Boot() - s.since; stuck >= splitStallTimeout {
 			s.steps(splitSteps(s.job, placement.StepFailed, ""))
 			s.finish(placement.JobFailed, fmt.Sprintf("no progress for %s: %s: fix the cause and split again",
 				stuck.Round(time.Second), s.trouble))

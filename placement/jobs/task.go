@@ -48,7 +48,7 @@ type mover struct {
 	refusedAt uint64        // the ConfVer that it was made for
 	trouble   string        // why the last try was not done
 	phase     int           // that of trouble
-	rest      time.Duration // Boot time before which nothing is done again
+	notBefore time.Duration // Boot time before which nothing is done again
 
 	down   map[base.StoreID]bool     // the nodes that were down at downAt
 	faults map[base.ReplicaID]string // why replicas of the shard had stopped by then
@@ -85,7 +85,7 @@ func (t *task) run(ctx context.Context) {
 		}
 		step(ctx)
 		if !t.stateful && t.job.Spec.Kind != placement.JobVerify {
-			t.rest(ctx)
+			t.wait(ctx)
 		}
 	}
 }
@@ -97,8 +97,8 @@ func (t *task) claim(stored *placement.Job) {
 	t.touch(true)
 }
 
-// rest waits until it is time to look again.
-func (t *task) rest(ctx context.Context) {
+// wait waits until it is time to look again.
+func (t *task) wait(ctx context.Context) {
 	timer := time.NewTimer(t.r.poll)
 	defer timer.Stop()
 	select {
@@ -384,7 +384,7 @@ func (r *Runner) faultsOf(ctx context.Context, s *placement.ShardStatus, down ma
 // act carries out a step. Its outcome proves nothing, except for a refusal that stands: the next look at the shard shows
 // the effect.
 func (t *task) act(ctx context.Context, j *placement.Job, mv *mover, a placement.Action) {
-	if a.Do == placement.ActWait || t.r.clock.Boot() < mv.rest || !t.r.leadsAt(t.term) {
+	if a.Do == placement.ActWait || t.r.clock.Boot() < mv.notBefore || !t.r.leadsAt(t.term) {
 		return
 	}
 	var err error
@@ -405,7 +405,7 @@ func (t *task) act(ctx context.Context, j *placement.Job, mv *mover, a placement
 	if err == nil || ctx.Err() != nil {
 		return
 	}
-	mv.rest = t.r.clock.Boot() + backoff
+	mv.notBefore = t.r.clock.Boot() + backoff
 	mv.trouble = err.Error()
 	t.logf("a job step failed", "shard", j.Spec.Shard.String(), "reason", mv.trouble)
 }

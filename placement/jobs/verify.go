@@ -178,7 +178,7 @@ func (v *verifyTask) stop() {
 
 // begin starts the next shards, as many as there is room for. It reports whether all are done, or why it cannot say.
 func (v *verifyTask) begin(ctx context.Context) (ended bool, trouble string) {
-	for !v.all && v.room() {
+	for !v.all && v.mayBegin() {
 		desc, err := v.pick(ctx)
 		switch {
 		case err != nil:
@@ -192,8 +192,8 @@ func (v *verifyTask) begin(ctx context.Context) (ended bool, trouble string) {
 	return v.all && len(v.window) == 0, ""
 }
 
-// room reports whether the comparison of another shard may begin.
-func (v *verifyTask) room() bool {
+// mayBegin reports whether the comparison of another shard may begin.
+func (v *verifyTask) mayBegin() bool {
 	running, size := 0, uint64(0)
 	for _, c := range v.window {
 		if c.got != nil {

@@ -18,7 +18,7 @@ func TestAVerifyWaitsForSizesOnlyNearLargeShards(t *testing.T) {
 		}
 		v.collect()
 		v.window = []*verifying{{}} // its size is not known yet
-		return v.room()
+		return v.mayBegin()
 	}
 	if roomAfter(verifyAtOnce-1, 1<<10) || !roomAfter(1, 1<<10) || roomAfter(1, 1<<30) {
 		t.Errorf("wrong after %d small shards in a row", v.small)

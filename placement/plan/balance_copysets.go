@@ -305,7 +305,7 @@ func (g *gatherer) loadAllows(sh *Shard, from, to *projectedStore) bool {
 }
 
 // describeCopyset says how the replicas of a shard relate to the copysets. It is empty if the shard's rule has no copysets.
-func (v *View) describeCopyset(sh *Shard) string {
+func (v *ClusterView) describeCopyset(sh *Shard) string {
 	layout, on := v.layout(sh.rule), sh.stores(nil)
 	if layout == nil || len(on) == 0 || sh.meta() {
 		return ""
@@ -323,7 +323,7 @@ func (v *View) describeCopyset(sh *Shard) string {
 }
 
 // describeCopysetsOf returns one line for each copyset of a store, in ascending order. Each rule has its own copysets.
-func (v *View) describeCopysetsOf(s *Store) (lines []string) {
+func (v *ClusterView) describeCopysetsOf(s *Store) (lines []string) {
 	for _, layout := range v.copysets.layouts {
 		set := layout.Of(s.ID)
 		switch {

@@ -63,7 +63,7 @@ func (r *round) relieve(from *projectedStore, eligible []*projectedStore) bool {
 }
 
 // hasRoomForPuts reports whether a shard has a voter that would accept puts as its leader.
-func (v *View) hasRoomForPuts(sh *Shard) bool {
+func (v *ClusterView) hasRoomForPuts(sh *Shard) bool {
 	return v.writable(sh) && slices.ContainsFunc(sh.Listed(), func(p Peer) bool {
 		return p.Role == base.RoleVoter && v.stores[p.Store].Disk == DiskOK
 	})

@@ -14,8 +14,8 @@ import (
 
 // newTestView returns a view of stores with labels, and of shards with three voters. choose returns the stores of a
 // shard, of which the first leads.
-func newTestView(labels []map[string]string, shards int, choose func(i int) ([]base.StoreID, uint64, Load)) *View {
-	v := NewView()
+func newTestView(labels []map[string]string, shards int, choose func(i int) ([]base.StoreID, uint64, Load)) *ClusterView {
+	v := NewClusterView()
 	reports := make([]StoreReport, len(labels))
 	for i, l := range labels {
 		id := base.StoreID(i + 1)
@@ -49,9 +49,9 @@ func zones(n, of int) []map[string]string {
 	return out
 }
 
-// runUntilRest runs a simulation until nothing more happens, and returns the operators that were done. The test fails
+// runUntilStable runs a simulation until nothing more happens, and returns the operators that were done. The test fails
 // if that takes too long.
-func runUntilRest(t interface {
+func runUntilStable(t interface {
 	Helper()
 	Fatalf(string, ...any)
 }, w *simulation, rounds int) []Operator {
@@ -106,7 +106,7 @@ func TestBalanceComesToRest(t *testing.T) {
 		})
 		cfg := Config{Off: PartMerge | PartHot}
 		w := newSimulation(v, cfg, 64<<20)
-		ops := runUntilRest(t, w, 20_000)
+		ops := runUntilStable(t, w, 20_000)
 		r := w.round()
 		if r.ReplicaSpread > 2 || r.LeaderSpread > 2 {
 			t.Fatalf("at rest replicas differ by %d, leaders by %d after %d ops", r.ReplicaSpread, r.LeaderSpread, len(ops))

@@ -63,7 +63,7 @@ func urgencyLess(a, b *Shard) bool {
 }
 
 // setNeed moves a shard between the sets.
-func (v *View) setNeed(sh *Shard, n Need, spare int8) {
+func (v *ClusterView) setNeed(sh *Shard, n Need, spare int8) {
 	if n == sh.need && spare == sh.spareVoters {
 		return
 	}
@@ -77,7 +77,7 @@ func (v *View) setNeed(sh *Shard, n Need, spare int8) {
 }
 
 // Needs counts the shards of each kind of need as of the last round.
-func (v *View) Needs() map[string]int {
+func (v *ClusterView) Needs() map[string]int {
 	out := make(map[string]int)
 	for i, set := range v.needs {
 		if n := set.Len(); n > 0 {
@@ -92,7 +92,7 @@ func (v *View) Needs() map[string]int {
 // serves these needs.
 
 // checkDirtyShards runs the checks of every shard that has changed, and returns their number.
-func (v *View) checkDirtyShards(cfg *Config) int {
+func (v *ClusterView) checkDirtyShards(cfg *Config) int {
 	n := 0
 	// A check may mark neighbours as changed. Three passes are enough, since the readiness to merge settles after two
 	// steps.
@@ -117,7 +117,7 @@ func (v *View) checkDirtyShards(cfg *Config) int {
 }
 
 // recheckUnlessTraced schedules a check with recheckAt, unless this check runs only to explain a shard.
-func (v *View) recheckUnlessTraced(tr *trace, sh *Shard, at time.Duration) {
+func (v *ClusterView) recheckUnlessTraced(tr *trace, sh *Shard, at time.Duration) {
 	if !tr.on() {
 		v.recheckAt(sh, at)
 	}
@@ -132,7 +132,7 @@ type health struct {
 	leave  []*Peer // on a store that must lose its replicas
 }
 
-func (v *View) health(sh *Shard) health {
+func (v *ClusterView) health(sh *Shard) health {
 	var h health
 	peers := sh.Listed()
 	for i := range peers {
@@ -157,7 +157,7 @@ func (v *View) health(sh *Shard) health {
 }
 
 // LacksVoter reports whether a shard has a voter that does not work, or fewer voters than its rule asks for.
-func (v *View) LacksVoter(id base.ShardID) bool {
+func (v *ClusterView) LacksVoter(id base.ShardID) bool {
 	sh := v.Shard(id)
 	if sh == nil || sh.rule == nil {
 		return false
@@ -170,7 +170,7 @@ func (v *View) LacksVoter(id base.ShardID) bool {
 func (s *Store) leaving() bool { return s.Commission != Active || s.Drain == DrainReplicas }
 
 // placed returns where the listed replicas are, without those on the given stores.
-func (v *View) placed(sh *Shard, buf []Placed, without ...base.StoreID) []Placed {
+func (v *ClusterView) placed(sh *Shard, buf []Placed, without ...base.StoreID) []Placed {
 	buf = buf[:0]
 	for _, p := range sh.Listed() {
 		if p.Role == base.RoleOutgoing || slices.Contains(without, p.Store) {
@@ -183,7 +183,7 @@ func (v *View) placed(sh *Shard, buf []Placed, without ...base.StoreID) []Placed
 
 // check returns what a shard needs and how many live voters it has more than its quorum. tr may be nil; otherwise it
 // records the reasons.
-func (v *View) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare int8) {
+func (v *ClusterView) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare int8) {
 	if sh.End == "" || len(sh.Listed()) == 0 {
 		tr.note("range", "no node has reported the shard's key range yet, so nothing is planned")
 		return 0, 0
@@ -202,7 +202,7 @@ func (v *View) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare int8) 
 	if sh.joint() {
 		// A new leader gets the same time to leave the joint configuration.
 		since := max(sh.ConfChanged, sh.Led)
-		if at := since + cfg.JointPatience; v.checkTime() >= at {
+		if at := since + cfg.JointTimeout; v.checkTime() >= at {
 			tr.notef("joint", "the shard has been in a joint configuration for %s", (v.now - since).Round(time.Second))
 			return need | NeedLeaveJoint, spare
 		} else {
@@ -245,7 +245,7 @@ func (s *Shard) keptAside() *Peer {
 }
 
 // checkPlacement compares the replicas with the rule.
-func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
+func (v *ClusterView) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 	if len(h.lost) > 0 {
 		for _, p := range h.lost {
 			tr.notef("replicas", "the replica on %s is lost: %s", p.Store, v.whyLost(sh, p))
@@ -304,7 +304,7 @@ func describeFit(fit Fit) string {
 }
 
 // whyLost says why a replica has to be replaced.
-func (v *View) whyLost(sh *Shard, p *Peer) string {
+func (v *ClusterView) whyLost(sh *Shard, p *Peer) string {
 	s := v.stores[p.Store]
 	switch {
 	case s.Commission == Removed:
@@ -319,7 +319,7 @@ func (v *View) whyLost(sh *Shard, p *Peer) string {
 	return "the replica is faulted: " + sh.Fault(p.Store)
 }
 
-func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
+func (v *ClusterView) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
 	if sh.meta() {
 		return 0
 	}
@@ -359,7 +359,7 @@ func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
 }
 
 // checkMerge returns NeedMerge if both the shard and its right neighbour are ready to merge and fit together.
-func (v *View) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) Need {
+func (v *ClusterView) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) Need {
 	ready := v.isReadyToMerge(cfg, sh, need, tr)
 	if !tr.on() {
 		v.setReadyToMerge(sh, ready)
@@ -380,7 +380,7 @@ func (v *View) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) Need {
 	return NeedMerge
 }
 
-func (v *View) setReadyToMerge(sh *Shard, ready bool) {
+func (v *ClusterView) setReadyToMerge(sh *Shard, ready bool) {
 	if sh.readyToMerge == ready {
 		return
 	}
@@ -390,7 +390,7 @@ func (v *View) setReadyToMerge(sh *Shard, ready bool) {
 	}
 }
 
-func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool {
+func (v *ClusterView) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool {
 	// The parts of a keyspace merge as soon as they fit together, however busy they are, because writes to one shard are cheaper.
 	idleOnly, obstacles := true, NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedSplit|NeedHotKey
 	if base.CutsKeyspace([]byte(sh.Start)) || base.CutsKeyspace([]byte(sh.End)) {
@@ -431,7 +431,7 @@ func (s *Shard) smallAndCold() bool { return s.class&classSmall != 0 && s.class&
 
 // whyNotMerged returns why a shard that is ready to merge is not merged with its right neighbour, or an empty string
 // if it is.
-func (v *View) whyNotMerged(cfg *Config, l, r *Shard) string {
+func (v *ClusterView) whyNotMerged(cfg *Config, l, r *Shard) string {
 	switch {
 	case r == nil:
 		return "the shard has no known right neighbour"

@@ -38,8 +38,8 @@ type Config struct {
 	AliveFor time.Duration
 	// Grace is how long a new driver waits for stores that have not reported yet (1 min).
 	Grace time.Duration
-	// JointPatience is how long a shard may stay in a joint configuration before the driver replaces its leader (30 s).
-	JointPatience time.Duration
+	// JointTimeout is how long a shard may stay in a joint configuration before the driver replaces its leader (30 s).
+	JointTimeout time.Duration
 	// SlowFor is how long a store counts as slow after its last report that said so (1 min).
 	SlowFor time.Duration
 	// Settle is how long a shard is not split by load after its range has changed (1 min), because the reported load is
@@ -133,7 +133,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DownAfter, defaults.DownAfter)
 	setDefault(&c.AliveFor, 10*time.Second)
 	setDefault(&c.Grace, time.Minute)
-	setDefault(&c.JointPatience, 30*time.Second)
+	setDefault(&c.JointTimeout, 30*time.Second)
 	setDefault(&c.SlowFor, time.Minute)
 	setDefault(&c.Settle, time.Minute)
 	setDefault(&c.Cooldown, 2*time.Minute)

@@ -28,7 +28,7 @@ type copysetState struct {
 
 // Copysets returns the copysets for the shard with a range of routing keys. It returns nil if the shard's rule allows too few
 // stores for two copysets, or if the stores have not reported to this view yet.
-func (v *View) Copysets(start, end string) *copyset.Layout {
+func (v *ClusterView) Copysets(start, end string) *copyset.Layout {
 	if v.rules == nil {
 		return nil
 	}
@@ -37,13 +37,13 @@ func (v *View) Copysets(start, end string) *copyset.Layout {
 }
 
 // allReported reports whether every store that keeps its replicas has sent a full report.
-func (v *View) allReported() bool {
+func (v *ClusterView) allReported() bool {
 	return !slices.ContainsFunc(v.order, func(s *Store) bool { return s.keepsReplicas() && !s.Full })
 }
 
 // CopysetsOfNewCluster returns the copysets for the members of a cluster that has no shards yet, or nil if they are too few.
 func CopysetsOfNewCluster(members []Member, rule Rule) *copyset.Layout {
-	v := NewView()
+	v := NewClusterView()
 	for _, m := range members {
 		v.SetMember(m, 0)
 	}
@@ -54,7 +54,7 @@ func CopysetsOfNewCluster(members []Member, rule Rule) *copyset.Layout {
 func (s *Store) keepsReplicas() bool { return s.Listed && !s.leaving() && !s.down }
 
 // layout returns the copysets of a rule, and forms them at the first call.
-func (v *View) layout(rule Rule) *copyset.Layout {
+func (v *ClusterView) layout(rule Rule) *copyset.Layout {
 	if !v.copysets.ready || rule == nil {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (v *View) layout(rule Rule) *copyset.Layout {
 
 // refreshCopysets updates the weights and the copysets if the stores have changed. reported says that no more first reports
 // are expected.
-func (v *View) refreshCopysets(reported bool) {
+func (v *ClusterView) refreshCopysets(reported bool) {
 	c := &v.copysets
 	key := mix(v.labelRevision)
 	for _, s := range v.order {
@@ -107,7 +107,7 @@ func sameCopyset(a, b *copyset.Set) bool {
 }
 
 // noteScattered updates the list of scattered shards.
-func (v *View) noteScattered(shards ...*Shard) {
+func (v *ClusterView) noteScattered(shards ...*Shard) {
 	c := &v.copysets
 	for _, sh := range shards {
 		switch scattered := v.isScattered(sh); {
@@ -126,7 +126,7 @@ func (v *View) noteScattered(shards ...*Shard) {
 
 // CopysetCounts returns the number of complete copysets of the rule that has most, and the number of shards that are not on
 // one copyset, as of the last round.
-func (v *View) CopysetCounts() (copysets, scattered int) {
+func (v *ClusterView) CopysetCounts() (copysets, scattered int) {
 	for _, layout := range v.copysets.layouts {
 		n := 0
 		for _, set := range layout.Sets() {
@@ -137,7 +137,7 @@ func (v *View) CopysetCounts() (copysets, scattered int) {
 	return copysets, len(v.copysets.scattered)
 }
 
-func (v *View) isScattered(sh *Shard) bool {
+func (v *ClusterView) isScattered(sh *Shard) bool {
 	var buf [16]base.StoreID
 	return !sh.superseded && !sh.meta() && !v.layout(sh.rule).Together(sh.stores(buf[:0]))
 }
@@ -151,7 +151,7 @@ func (s *Shard) stores(buf []base.StoreID) []base.StoreID {
 }
 
 // formCopysets divides the stores that a rule allows into copysets. It keeps those of an earlier layout where it can.
-func (v *View) formCopysets(rule Rule, old *copyset.Layout) *copyset.Layout {
+func (v *ClusterView) formCopysets(rule Rule, old *copyset.Layout) *copyset.Layout {
 	var stores []copyset.Store
 	var allowed, unsettled []*Store
 	for _, s := range v.order {
@@ -193,7 +193,7 @@ const sampledShards = 64
 
 // sharingPairs returns, for each of the stores, the n stores with which it shares most shards. The pair that shares most
 // comes first.
-func (v *View) sharingPairs(stores []*Store, n int) [][2]base.StoreID {
+func (v *ClusterView) sharingPairs(stores []*Store, n int) [][2]base.StoreID {
 	type pair struct {
 		stores [2]base.StoreID
 		shards int
@@ -244,7 +244,7 @@ func (s *Store) noteCapacity(reported uint64) {
 }
 
 // weighStores computes the weights of all stores from their capacities.
-func (v *View) weighStores() {
+func (v *ClusterView) weighStores() {
 	onHost := make(map[string][]*Store)
 	for _, s := range v.order {
 		if host := s.Labels["host"]; host != "" && s.keepsReplicas() {

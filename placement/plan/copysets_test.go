@@ -25,7 +25,7 @@ func TestLoadLeavesABusyCopyset(t *testing.T) {
 		return onCopyset(i, 3), 50 << 20, Load{Reads: 20}
 	})
 	w := newSimulation(v, Config{}, 64<<20)
-	runUntilRest(t, w, 5000)
+	runUntilStable(t, w, 5000)
 	for _, s := range v.Stores() {
 		if s.Load.Requests > 3200 { // it was 6,000, and the mean is 2,080
 			t.Errorf("%s serves %d requests per second", s.ID, s.Load.Requests)
@@ -78,7 +78,7 @@ func TestWhyExplainsCopysetsAndCapacity(t *testing.T) {
 	}
 	why, _ := w.p.WhyShard(v, w.cfg, 2, nil, 1)
 	expect(why, "not on one copyset")
-	ops := runUntilRest(t, w, 1000)
+	ops := runUntilStable(t, w, 1000)
 	if want := "move s2 n6 -> n3 (copysets: the shard has another replica on the copyset n1 n2 n3)"; len(ops) != 1 || ops[0].String() != want {
 		t.Errorf("the operators are %v, want %s", ops, want)
 	}
@@ -109,7 +109,7 @@ func TestCopysetsUnequalDisksAndLoadComeToRestTogether(t *testing.T) {
 			s.noteCapacity(1 << (40 + rng.IntN(sizes)))
 		}
 		w := newSimulation(v, Config{Off: PartMerge}, 64<<20)
-		if ops := runUntilRest(t, w, 20_000); len(ops) > 20*shards {
+		if ops := runUntilStable(t, w, 20_000); len(ops) > 20*shards {
 			t.Errorf("seed %d: %d operators for %d shards", seed, len(ops), shards)
 		}
 	}

@@ -105,7 +105,7 @@ func spreadLabels(rule Rule) []string {
 }
 
 // explainDomains notes for each level whether a shard survives the loss of a domain.
-func (v *View) explainDomains(sh *Shard, tr *trace) {
+func (v *ClusterView) explainDomains(sh *Shard, tr *trace) {
 	var members []Member
 	for _, s := range v.order {
 		if s.Listed && s.Commission != Removed {

@@ -86,7 +86,7 @@ func (e *Event) Detail() string {
 	return e.Kind.String()
 }
 
-func (v *View) emit(e Event) {
+func (v *ClusterView) emit(e Event) {
 	if v.Events == nil {
 		return
 	}
@@ -100,7 +100,7 @@ func (v *View) emit(e Event) {
 // emitFirstSeen emits the events of a shard that the view sees for the first time. If the shard was split off another,
 // the view finds the parent: a shard with an older range that covers this one, else a left neighbour of the same
 // version on the same stores.
-func (v *View) emitFirstSeen(sh *Shard) {
+func (v *ClusterView) emitFirstSeen(sh *Shard) {
 	var parent *Shard
 	v.byKey.DescendLessOrEqual(&Shard{Start: sh.Start}, func(o *Shard) bool {
 		switch {
@@ -135,7 +135,7 @@ func sameStores(a, b *Shard) bool {
 }
 
 // emitReplicaChanges emits an event for each difference from the old replicas.
-func (v *View) emitReplicaChanges(sh *Shard, old []Peer) {
+func (v *ClusterView) emitReplicaChanges(sh *Shard, old []Peer) {
 	if v.Events == nil {
 		return
 	}

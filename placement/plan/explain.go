@@ -23,7 +23,7 @@ type Why struct {
 }
 
 // dryRun returns a round that changes neither p nor the view.
-func (p *Planner) dryRun(v *View, cfg *Config, running []*Operator) *round {
+func (p *Planner) dryRun(v *ClusterView, cfg *Config, running []*Operator) *round {
 	q := *p
 	q.backoffs = make(map[base.ShardID]*backoff, len(p.backoffs))
 	q.cursors = maps.Clone(p.cursors)
@@ -37,7 +37,7 @@ func (p *Planner) dryRun(v *View, cfg *Config, running []*Operator) *round {
 
 // WhyShard explains a shard. It runs the checks and the planning for this shard again with a trace, and changes
 // nothing. It returns false if the view does not know the shard; the journal may still hold decisions about it.
-func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Operator, limit int) (*Why, bool) {
+func (p *Planner) WhyShard(v *ClusterView, cfg Config, id base.ShardID, running []*Operator, limit int) (*Why, bool) {
 	cfg = cfg.WithDefaults()
 	w := &Why{Past: p.journal.newest(limit, func(d *Decision) bool { return d.Shard == id })}
 	sh := v.shards[id]
@@ -71,7 +71,7 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 		return w, true
 	}
 	if x := r.p.backoffs[id]; x != nil && v.now < x.until {
-		text := fmt.Sprintf("the driver is backing off for another %s, after %d attempts", (x.until - v.now).Round(time.Second), x.tries)
+		text := fmt.Sprintf("the driver is backing off for another %s, after %d attempts", (x.until - v.now).Round(time.Second), x.attempts)
 		if need&NeedSplit != 0 && r.mayServeNeed(sh, NeedSplit) {
 			text += "; the split does not wait for that"
 		}
@@ -193,7 +193,7 @@ func (r *round) describePeer(sh *Shard, a *projectedStore) string {
 
 // WhyNode explains a store: which replicas and leaders it may get, how full it is in comparison, and what still has to
 // move.
-func (p *Planner) WhyNode(v *View, cfg Config, id base.StoreID, running []*Operator, limit int) (*Why, bool) {
+func (p *Planner) WhyNode(v *ClusterView, cfg Config, id base.StoreID, running []*Operator, limit int) (*Why, bool) {
 	cfg = cfg.WithDefaults()
 	w := &Why{Past: p.journal.newest(limit, func(d *Decision) bool { return d.Stores[0] == id || d.Stores[1] == id })}
 	s := v.stores[id]
@@ -261,7 +261,7 @@ func (p *Planner) WhyNode(v *View, cfg Config, id base.StoreID, running []*Opera
 }
 
 // describeStore describes the state of a store.
-func (v *View) describeStore(s *Store) string {
+func (v *ClusterView) describeStore(s *Store) string {
 	var out []string
 	if c := s.Commission.String(); c != "" {
 		out = append(out, c)

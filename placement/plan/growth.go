@@ -49,7 +49,7 @@ type Growth struct {
 //
 // It uses the disk usage of the stores instead of the sizes of the shards, because a store reports that even while its shards have
 // no leaders.
-func (g *Growth) Observe(v *View, now time.Duration) {
+func (g *Growth) Observe(v *ClusterView, now time.Duration) {
 	g.storeBytes = 0
 	g.stores = 0
 	for _, s := range v.order {

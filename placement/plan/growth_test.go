@@ -7,7 +7,7 @@ import (
 
 func TestTheSplitSizeFollowsTheLargestStoreWithoutFlapping(t *testing.T) {
 	var g Growth
-	v, now := NewView(), time.Hour
+	v, now := NewClusterView(), time.Hour
 	v.ensureStore(1).DiskBytes = 1 << 30
 	for i, step := range []struct {
 		storeGiB, wantMiB uint64
@@ -44,7 +44,7 @@ func TestTheSplitSizeFollowsTheLargestStoreWithoutFlapping(t *testing.T) {
 
 func TestShardsTakeWritesUntilTheyAreSplitToALowerSize(t *testing.T) {
 	var g Growth
-	v, now := NewView(), time.Hour
+	v, now := NewClusterView(), time.Hour
 	large := &Shard{Size: 2 << 30}
 	v.shards[7] = large
 	for i, step := range []struct {

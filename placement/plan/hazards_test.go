@@ -11,7 +11,7 @@ import (
 
 // yugabyte#5186: a new control-plane leader moved replicas before all stores had reported.
 func TestANewDriverStartsNothingBeforeAllStoresReport(t *testing.T) {
-	v := NewView()
+	v := NewClusterView()
 	for i, l := range zones(4, 3) {
 		v.SetMember(Member{ID: base.StoreID(i + 1), Labels: l}, 0)
 	}
@@ -151,7 +151,7 @@ func TestSplitsAndMergesDoNotFlap(t *testing.T) {
 
 func TestStoresAreNotDownAfterTheDriverWasSuspended(t *testing.T) {
 	cfg := Config{}.WithDefaults()
-	v := NewView()
+	v := NewClusterView()
 	for id := base.StoreID(1); id <= 4; id++ {
 		v.SetMember(Member{ID: id}, 0)
 		if id < 4 {

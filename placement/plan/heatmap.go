@@ -77,7 +77,7 @@ type hotRing struct {
 }
 
 // Observe records the loads of a view if the next column is due. It then walks over all shards.
-func (h *HotHistory) Observe(v *View, now time.Duration) {
+func (h *HotHistory) Observe(v *ClusterView, now time.Duration) {
 	if now < h.next {
 		return
 	}

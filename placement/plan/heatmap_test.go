@@ -9,7 +9,7 @@ import (
 )
 
 // viewWithLoad makes a view of shards with loads.
-func viewWithLoad(shards int, reads func(i int) uint32) *View {
+func viewWithLoad(shards int, reads func(i int) uint32) *ClusterView {
 	return newTestView(zones(3, 3), shards, func(i int) ([]base.StoreID, uint64, Load) {
 		return []base.StoreID{1, 2, 3}, 1 << 20, Load{Reads: reads(i)}
 	})
@@ -31,7 +31,7 @@ func TestHotHistoryKeepsTotalsAndHotSpots(t *testing.T) {
 		return 1
 	})
 	h := &HotHistory{}
-	h.Observe(NewView(), 0)
+	h.Observe(NewClusterView(), 0)
 	if m := h.Map(time.Minute, time.Minute, 3, 3, "bytes"); len(m.Bounds)+len(m.Cells) > 0 || len(m.Times) != 3 {
 		t.Fatalf("before any report: %+v", m)
 	}

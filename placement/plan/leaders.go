@@ -32,12 +32,12 @@ func (s *Store) rankUnder(rule Rule, writable bool) leadrank.Rank {
 }
 
 // leaderRank ranks a store as the leader of a shard of the view.
-func (v *View) leaderRank(sh *Shard, s *Store) leadrank.Rank {
+func (v *ClusterView) leaderRank(sh *Shard, s *Store) leadrank.Rank {
 	return s.rankUnder(sh.rule, s.Disk == DiskOK || v.writable(sh)) // it matters only for a disk that is short of space
 }
 
 // LeaderRank ranks a store as the leader of a shard, for a job. The view need not know either of them.
-func (v *View) LeaderRank(d *base.Descriptor, id base.StoreID) leadrank.Rank {
+func (v *ClusterView) LeaderRank(d *base.Descriptor, id base.StoreID) leadrank.Rank {
 	if v.rules == nil { // there was no tick yet
 		return leadrank.Rank{}
 	}
@@ -46,7 +46,7 @@ func (v *View) LeaderRank(d *base.Descriptor, id base.StoreID) leadrank.Rank {
 }
 
 // writable reports whether most voters of a shard have room for Raft entries.
-func (v *View) writable(sh *Shard) bool {
+func (v *ClusterView) writable(sh *Shard) bool {
 	voters, room := 0, 0
 	for _, p := range sh.Listed() {
 		if p.Role == base.RoleLearner {
@@ -61,7 +61,7 @@ func (v *View) writable(sh *Shard) bool {
 }
 
 // checkLeader returns NeedLeader if the shard's rule prefers another voter as leader.
-func (v *View) checkLeader(sh *Shard, tr *trace) Need {
+func (v *ClusterView) checkLeader(sh *Shard, tr *trace) Need {
 	if sh.Leader == 0 || v.stores[sh.Leader] == nil {
 		return 0
 	}
@@ -74,12 +74,12 @@ func (v *View) checkLeader(sh *Shard, tr *trace) Need {
 }
 
 // leadsWorse reports whether a store would be a worse leader of the shard than the present one.
-func (v *View) leadsWorse(sh *Shard, s *Store) bool {
+func (v *ClusterView) leadsWorse(sh *Shard, s *Store) bool {
 	return v.leaderRank(sh, v.stores[sh.Leader]).Better(v.leaderRank(sh, s))
 }
 
 // preferredLeader returns the store of the best voter if only the rule makes it better than the leader's, else nil.
-func (v *View) preferredLeader(sh *Shard) (best *Store) {
+func (v *ClusterView) preferredLeader(sh *Shard) (best *Store) {
 	present := v.leaderRank(sh, v.stores[sh.Leader])
 	bestRank := present
 	for _, p := range sh.Listed() {

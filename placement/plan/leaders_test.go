@@ -91,7 +91,7 @@ func TestANewStoreRelievesAllFullOnes(t *testing.T) {
 func TestAnExplicitDiskLowKeepsNoMoreFreeThanInAnyRelease(t *testing.T) {
 	const gib = 1 << 30
 	for _, c := range []struct{ capacity, low, want uint64 }{{15, 8, 8}, {100, 8, 10}, {500, 1, 2}, {2000, 80, 80}} {
-		v := NewView()
+		v := NewClusterView()
 		if _, err := v.Report(&StoreReport{Store: 1, DiskCapacity: c.capacity * gib, DiskLow: c.low * gib, DiskLowIsSet: true}); err != nil {
 			t.Fatal(err)
 		}

@@ -31,7 +31,7 @@ type handover struct {
 }
 
 // CurrentLoad returns the load of a shard, and false if that is unknown.
-func (v *View) CurrentLoad(sh *Shard) (Load, bool) {
+func (v *ClusterView) CurrentLoad(sh *Shard) (Load, bool) {
 	if v.CurrentLeader(sh) == 0 {
 		return Load{}, false
 	}
@@ -39,7 +39,7 @@ func (v *View) CurrentLoad(sh *Shard) (Load, bool) {
 }
 
 // CurrentLeader returns the leader of a shard, unless its store is known to be down.
-func (v *View) CurrentLeader(sh *Shard) base.StoreID {
+func (v *ClusterView) CurrentLeader(sh *Shard) base.StoreID {
 	if sh.Leader == 0 || v.stores[sh.Leader].silent {
 		return 0
 	}
@@ -47,7 +47,7 @@ func (v *View) CurrentLeader(sh *Shard) base.StoreID {
 }
 
 // loadKnownAt returns the last time at which the load of a shard was known.
-func (v *View) loadKnownAt(sh *Shard) time.Duration {
+func (v *ClusterView) loadKnownAt(sh *Shard) time.Duration {
 	switch {
 	case sh.Leader == 0:
 		return sh.Led
@@ -58,19 +58,19 @@ func (v *View) loadKnownAt(sh *Shard) time.Duration {
 }
 
 // discountUnknownLoad takes the time without a known load out of the time for which a shard has been idle.
-func (v *View) discountUnknownLoad(sh *Shard) {
+func (v *ClusterView) discountUnknownLoad(sh *Shard) {
 	sh.Cold += v.now - max(v.loadKnownAt(sh), sh.Cold)
 }
 
 // beginHandover must precede the change of a shard's leader.
-func (v *View) beginHandover(sh *Shard) {
+func (v *ClusterView) beginHandover(sh *Shard) {
 	if sh.Load.Reads > 0 {
 		v.handovers[sh.ID] = &handover{former: sh.Load, at: v.loadKnownAt(sh)}
 	}
 }
 
 // withFormerReads returns the load of a shard whose leader has reported the given one.
-func (v *View) withFormerReads(sh *Shard, reported Load) Load {
+func (v *ClusterView) withFormerReads(sh *Shard, reported Load) Load {
 	h := v.handovers[sh.ID]
 	if h == nil {
 		return reported
@@ -93,7 +93,7 @@ func (v *View) withFormerReads(sh *Shard, reported Load) Load {
 }
 
 // fadeFormerReads updates the loads of the shards with a new leader. That leader sends no report if the reads have ended.
-func (v *View) fadeFormerReads() {
+func (v *ClusterView) fadeFormerReads() {
 	for id, h := range v.handovers {
 		sh := v.shards[id]
 		if sh == nil {

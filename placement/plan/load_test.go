@@ -9,7 +9,7 @@ import (
 )
 
 // tell lets a store of a test view report some of its replicas.
-func tell(t *testing.T, v *View, store base.StoreID, at time.Duration, replicas ...ReplicaReport) {
+func tell(t *testing.T, v *ClusterView, store base.StoreID, at time.Duration, replicas ...ReplicaReport) {
 	t.Helper()
 	mustReport(t, v, StoreReport{Store: store, Incarnation: 1, At: at, Replicas: replicas})
 }
@@ -36,11 +36,11 @@ func TestASilentStoreIsNotAliveUntilItReportsAgain(t *testing.T) {
 }
 
 func TestShardsDoNotMergeForHavingHadNoKnownLoad(t *testing.T) {
-	for name, lose := range map[string]func(*View){
-		"no leader": func(v *View) {
+	for name, lose := range map[string]func(*ClusterView){
+		"no leader": func(v *ClusterView) {
 			tell(t, v, 1, 0, holds(v.Shard(2).Desc(), 1, false), holds(v.Shard(3).Desc(), 1, false))
 		},
-		"a leader that is down": func(v *View) { v.Silence(1) },
+		"a leader that is down": func(v *ClusterView) { v.Silence(1) },
 	} {
 		v, cfg := viewWithLoad(2, func(int) uint32 { return 0 }), Config{}.WithDefaults()
 		v.tick(&cfg, 0)
@@ -88,7 +88,7 @@ func TestTheHeatMapShowsNoUnknownLoadAsZero(t *testing.T) {
 	loads := []uint32{10, 20, 0, 40, 50}
 	whole := viewWithLoad(len(loads), func(i int) uint32 { return loads[i] })
 	// A new meta leader has not heard of the first and the last shard, nor from the leader of the second.
-	partial := NewView()
+	partial := NewClusterView()
 	mustReport(t, partial, StoreReport{Store: 1, Incarnation: 1, Full: true, Replicas: []ReplicaReport{
 		holds(whole.Shard(3).Desc(), 1, false), leading(whole.Shard(4), 1, Load{}), leading(whole.Shard(5), 1, Load{Reads: 40}),
 	}})

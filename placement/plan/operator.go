@@ -148,7 +148,7 @@ func (o *Operator) steps() []Step {
 }
 
 // done reports whether the view shows the step as done on a shard.
-func (s Step) done(v *View, id base.ShardID) bool {
+func (s Step) done(v *ClusterView, id base.ShardID) bool {
 	sh := v.Shard(id)
 	if sh == nil {
 		return false
@@ -176,7 +176,7 @@ func (s Step) done(v *View, id base.ShardID) bool {
 }
 
 // Done reports whether the view shows the operator as done.
-func (o *Operator) Done(v *View) bool {
+func (o *Operator) Done(v *ClusterView) bool {
 	return !slices.ContainsFunc(o.steps(), func(s Step) bool { return !s.done(v, o.Shard) })
 }
 
@@ -195,7 +195,7 @@ type Effect struct {
 
 // effects returns what a running operator will still change. A store that is about to get three replicas therefore
 // counts as having them.
-func (o *Operator) effects(v *View) []Effect {
+func (o *Operator) effects(v *ClusterView) []Effect {
 	sh := v.Shard(o.Shard)
 	if sh == nil {
 		return nil

@@ -108,7 +108,7 @@ func (r *round) dropEvenVoter(sh *Shard) bool {
 }
 
 // CanTake reports whether a store could get a replica of a shard now, whatever the shard's rule says. It counts the reports since the last round.
-func (p *Planner) CanTake(v *View, cfg Config, id base.ShardID, s *Store) bool {
+func (p *Planner) CanTake(v *ClusterView, cfg Config, id base.ShardID, s *Store) bool {
 	cfg = cfg.WithDefaults()
 	r, sh := round{v: v, cfg: &cfg, p: p}, cmp.Or(v.shards[id], &Shard{ID: id})
 	hasRoom := (&projectedStore{Store: s}).hasRoom(sh.Size, &cfg, false)

@@ -21,7 +21,7 @@ type Picker struct {
 }
 
 // NewPicker returns a picker that counts the effects of the running operators as done. It advances the time of v.
-func NewPicker(v *View, cfg Config, now time.Duration, running []*Operator) *Picker {
+func NewPicker(v *ClusterView, cfg Config, now time.Duration, running []*Operator) *Picker {
 	cfg = cfg.WithDefaults()
 	cfg.StoreSnapshots = math.MaxInt // the job limits its own moves
 	v.tick(&cfg, now)

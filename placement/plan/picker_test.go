@@ -10,7 +10,7 @@ import (
 func TestAPickerCountsTheSpaceThatEarlierReplicasTake(t *testing.T) {
 	// Each store must keep 100 bytes free. Only n1 has replicas.
 	sizes := []uint64{100, 100, 100, 100, 40, 40}
-	v := NewView()
+	v := NewClusterView()
 	var held []ReplicaReport
 	for i, size := range sizes {
 		d := &base.Descriptor{

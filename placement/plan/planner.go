@@ -31,14 +31,14 @@ type Planner struct {
 // backoff is the pause of a shard after a failure.
 type backoff struct {
 	until            time.Duration
-	tries            uint8
+	attempts         uint8
 	retryOnNewStores bool // no store was found; the shard is tried again if the set of stores changes
 	// unserved, if not 0, limits the pause to these needs. Serving another need may be what they wait for.
 	unserved Need
 	// A split pauses only after its own failures. A shard that is not split in time rejects writes, so it must not wait for the
 	// next search for a store, which may be minutes away.
-	splitUntil time.Duration
-	splitTries uint8
+	splitUntil    time.Duration
+	splitAttempts uint8
 	// failed are the stores that failed to get a replica of the shard.
 	failed []failure
 }
@@ -84,7 +84,7 @@ type Round struct {
 
 // Round returns what should be done next. running holds all operators that run, also those that people started; their
 // effects count as done. Round changes only what tick and the checks of shards store in the view.
-func (p *Planner) Round(v *View, cfg Config, now time.Duration, running []*Operator) *Round {
+func (p *Planner) Round(v *ClusterView, cfg Config, now time.Duration, running []*Operator) *Round {
 	cfg = cfg.WithDefaults()
 	p.rounds++
 	v.tick(&cfg, now)
@@ -145,7 +145,7 @@ func (r *round) serveUrgent() {
 
 // missingReports says which stores a new driver still waits for, and returns an empty string if the driver may begin.
 // Stores that were already down never report, so the wait ends after the grace period.
-func (p *Planner) missingReports(v *View, cfg *Config) string {
+func (p *Planner) missingReports(v *ClusterView, cfg *Config) string {
 	if v.now-p.started >= cfg.Grace {
 		return ""
 	}
@@ -179,12 +179,12 @@ func (s *Store) mustReport() bool {
 
 // BlocksSplit reports whether a running move should be cancelled, because its shard will soon reject writes unless it splits. A repair
 // goes on, and so does the move of a shard that has failed to split, which could otherwise never move.
-func (p *Planner) BlocksSplit(v *View, cfg Config, op *Operator) bool {
+func (p *Planner) BlocksSplit(v *ClusterView, cfg Config, op *Operator) bool {
 	sh := v.Shard(op.Shard)
 	if op.Kind != OpMove || sh == nil || cfg.Off&PartSplit != 0 {
 		return false
 	}
-	if w := p.backoffs[sh.ID]; w != nil && w.splitTries > 0 {
+	if w := p.backoffs[sh.ID]; w != nil && w.splitAttempts > 0 {
 		return false
 	}
 	return sh.class&classOverdue != 0 && sh.need&(NeedSplit|NeedRepair) == NeedSplit
@@ -209,7 +209,7 @@ func (p *Planner) Ended(op *Operator, failed string, now time.Duration, cfg Conf
 		w.retryOnNewStores = false
 		w.addFailedStore(op, now, &cfg)
 		if op.Kind == OpSplit {
-			w.splitUntil, w.splitTries = now+min(cfg.Backoff<<w.splitTries, cfg.MaxBackoff), min(w.splitTries+1, 16)
+			w.splitUntil, w.splitAttempts = now+min(cfg.Backoff<<w.splitAttempts, cfg.MaxBackoff), min(w.splitAttempts+1, 16)
 		}
 	}
 	p.journal.add(Decision{
@@ -224,8 +224,8 @@ func (p *Planner) backoff(id base.ShardID, now time.Duration, cfg *Config) *back
 		w = &backoff{}
 		p.backoffs[id] = w
 	}
-	w.until = now + ctxutil.Backoff{First: cfg.Backoff, Most: cfg.MaxBackoff}.At(int(w.tries))
-	w.tries = min(w.tries+1, 16)
+	w.until = now + ctxutil.Backoff{First: cfg.Backoff, Most: cfg.MaxBackoff}.At(int(w.attempts))
+	w.attempts = min(w.attempts+1, 16)
 	w.retryOnNewStores = true
 	w.unserved = 0
 	return w
@@ -233,7 +233,7 @@ func (p *Planner) backoff(id base.ShardID, now time.Duration, cfg *Config) *back
 
 // dropBackoffs removes back-offs that ended long ago. If the set of stores that may have replicas has changed, it also
 // removes the back-offs of shards for which no store was found.
-func (p *Planner) dropBackoffs(v *View) {
+func (p *Planner) dropBackoffs(v *ClusterView) {
 	room := p.bestFitsKey != v.bestFitsKey
 	p.bestFitsKey = v.bestFitsKey
 	if !room && p.rounds%64 != 0 {
@@ -278,10 +278,10 @@ func deadline(op *Operator, cfg *Config) time.Duration {
 
 // failure is a store that failed to get a replica or the leadership of a shard.
 type failure struct {
-	store   base.StoreID
-	until   time.Duration // when it is forgotten
-	tries   int
-	avoided bool // other stores have their turn first
+	store    base.StoreID
+	until    time.Duration // when it is forgotten
+	attempts int
+	avoided  bool // other stores have their turn first
 }
 
 // attemptsUsed returns how many of its target's attempts an operator has used up by failing now.
@@ -295,11 +295,11 @@ func (o *Operator) attemptsUsed(now time.Duration) int {
 // addFailedStore records that the target of an operator has failed.
 func (w *backoff) addFailedStore(op *Operator, now time.Duration, cfg *Config) {
 	s := op.To
-	tries := w.failure(s, op.Created).tries + op.attemptsUsed(now)
+	attempts := w.failure(s, op.Created).attempts + op.attemptsUsed(now)
 	w.failed = slices.DeleteFunc(w.failed, func(f failure) bool { return f.store == s || now >= f.until })
 	if s != 0 {
 		// The record must outlast the pause of the shard, or the tries would never add up.
-		w.failed = append(w.failed, failure{store: s, until: w.until + cfg.MaxBackoff, tries: tries, avoided: true})
+		w.failed = append(w.failed, failure{store: s, until: w.until + cfg.MaxBackoff, attempts: attempts, avoided: true})
 	}
 }
 
@@ -324,8 +324,8 @@ func (w *backoff) failure(s base.StoreID, now time.Duration) failure {
 
 // failureStreak counts the failures in a row at one store.
 type failureStreak struct {
-	tries uint8
-	until time.Duration // balance leaves the store alone until then
+	failures uint8
+	until    time.Duration // balance leaves the store alone until then
 	// attempts leaves out the operators that began before counted, because one restart of the store fails many at once.
 	attempts int
 	counted  time.Duration
@@ -343,7 +343,7 @@ func (p *Planner) recordResult(op *Operator, failed bool, now time.Duration, cfg
 		k.attempts += used
 		k.counted = now + cfg.Backoff
 	}
-	k.until = now + min(cfg.Backoff<<k.tries, cfg.MaxBackoff)
-	k.tries = min(k.tries+1, 16)
+	k.until = now + min(cfg.Backoff<<k.failures, cfg.MaxBackoff)
+	k.failures = min(k.failures+1, 16)
 	p.streaks[s] = k
 }

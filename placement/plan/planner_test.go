@@ -15,7 +15,7 @@ import (
 )
 
 // evenView puts all shards on the first three stores.
-func evenView(stores, shards int) *View {
+func evenView(stores, shards int) *ClusterView {
 	return newTestView(zones(stores, 3), shards, func(int) ([]base.StoreID, uint64, Load) {
 		return []base.StoreID{1, 2, 3}, 64 << 20, Load{}
 	})
@@ -61,7 +61,7 @@ func TestAFailedOperatorIsNotTriedAgainAtOnce(t *testing.T) {
 
 // storesTried plans for a cluster in which shard 2 lacks a replica. Only a store for which takes returns true accepts
 // one. The result lists the stores that were tried, up to the one that accepted.
-func storesTried(t *testing.T, v *View, limit int, takes func(base.StoreID) bool) (tried []base.StoreID) {
+func storesTried(t *testing.T, v *ClusterView, limit int, takes func(base.StoreID) bool) (tried []base.StoreID) {
 	t.Helper()
 	p, now := NewPlanner(0), time.Second
 	for len(tried) < limit {
@@ -271,7 +271,7 @@ func TestSimulateListsRemainingProblems(t *testing.T) {
 func BenchmarkMillion(b *testing.B) {
 	const stores, shards = 1000, 1_000_000
 	before := liveHeap()
-	v := NewView()
+	v := NewClusterView()
 	for i := range stores {
 		v.SetMember(Member{ID: base.StoreID(i + 1), Labels: map[string]string{
 			"zone": string(rune('a' + i%3)), "host": fmt.Sprint(i),
@@ -348,7 +348,7 @@ func liveHeap() uint64 {
 
 // Plan returns what should be done next, without any memory of earlier rounds: it checks every shard. The driver keeps
 // a Planner instead, which checks only what has changed and comes to the same result.
-func Plan(v *View, cfg Config, now time.Duration, running ...*Operator) *Round {
+func Plan(v *ClusterView, cfg Config, now time.Duration, running ...*Operator) *Round {
 	p := NewPlanner(now)
 	p.waitsForReports = false
 	return p.Round(v, cfg, now, running)

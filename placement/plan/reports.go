@@ -72,7 +72,7 @@ type ReplicaReport struct {
 // Report applies the report of a store. wantFull asks the store for a full report: either the view does not know the
 // state that this report builds on, and has ignored its replicas, or the digests differ and an earlier report was
 // lost. ErrStale means that the view already has a later report of this store.
-func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
+func (v *ClusterView) Report(r *StoreReport) (wantFull bool, err error) {
 	s := v.ensureStore(r.Store)
 	if r.Incarnation < s.Incarnation {
 		return false, fmt.Errorf("the report of %s is from incarnation %d, but incarnation %d has already reported: %w",
@@ -164,7 +164,7 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 }
 
 // applyReplicaReport applies the report of one replica. Repeating it changes nothing.
-func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
+func (v *ClusterView) applyReplicaReport(s *Store, r *ReplicaReport) {
 	sh := v.shards[r.Shard]
 	if sh == nil {
 		sh = &Shard{ID: r.Shard, Changed: v.now, ConfChanged: v.now, Cold: v.now}
@@ -209,7 +209,7 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 }
 
 // applyLeaderReport applies what only the leader of a shard reports.
-func (v *View) applyLeaderReport(sh *Shard, r *ReplicaReport) {
+func (v *ClusterView) applyLeaderReport(sh *Shard, r *ReplicaReport) {
 	v.setNumbers(sh, r.Size, r.Put, v.withFormerReads(sh, r.Load))
 	if !sh.sizeIsCurrent && r.Desc != nil && r.Desc.Epoch.Version == sh.Epoch.Version {
 		sh.sizeIsCurrent = true
@@ -245,14 +245,14 @@ func (v *View) applyLeaderReport(sh *Shard, r *ReplicaReport) {
 	v.classify(sh)
 }
 
-func (v *View) setFlags(sh *Shard, p *Peer, f PeerFlags) {
+func (v *ClusterView) setFlags(sh *Shard, p *Peer, f PeerFlags) {
 	if p.Flags != f {
 		p.Flags = f
 		v.markDirty(sh)
 	}
 }
 
-func (v *View) setFault(sh *Shard, on base.StoreID, why string) {
+func (v *ClusterView) setFault(sh *Shard, on base.StoreID, why string) {
 	if sh.Fault(on) == why {
 		return
 	}
@@ -267,7 +267,7 @@ func (v *View) setFault(sh *Shard, on base.StoreID, why string) {
 	x.faults[on] = why
 }
 
-func (v *View) setLeader(sh *Shard, to base.StoreID, term uint64) {
+func (v *ClusterView) setLeader(sh *Shard, to base.StoreID, term uint64) {
 	if sh.Leader == to {
 		sh.Term = term
 		return
@@ -284,7 +284,7 @@ func (v *View) setLeader(sh *Shard, to base.StoreID, term uint64) {
 	}
 }
 
-func (v *View) setNumbers(sh *Shard, size, put uint64, load Load) {
+func (v *ClusterView) setNumbers(sh *Shard, size, put uint64, load Load) {
 	sh.Put = put
 	if sh.Size == size && sh.Load == load {
 		return
@@ -296,7 +296,7 @@ func (v *View) setNumbers(sh *Shard, size, put uint64, load Load) {
 }
 
 // updateTotals adds a shard to the totals of its stores if sign is 1, and removes it if sign is -1.
-func (v *View) updateTotals(sh *Shard, sign int) {
+func (v *ClusterView) updateTotals(sh *Shard, sign int) {
 	if sh.superseded || sh.End == "" {
 		return
 	}
@@ -312,13 +312,13 @@ func (v *View) updateTotals(sh *Shard, sign int) {
 	}
 }
 
-func (v *View) attach(s *Store, sh *Shard) int32 {
+func (v *ClusterView) attach(s *Store, sh *Shard) int32 {
 	s.shards = append(s.shards, sh)
 	return int32(len(s.shards) - 1)
 }
 
 // detach removes a shard from the list of a store, and moves the last shard of the list to its place.
-func (v *View) detach(s *Store, pos int32) {
+func (v *ClusterView) detach(s *Store, pos int32) {
 	last := len(s.shards) - 1
 	moved := s.shards[last]
 	s.shards[pos] = moved
@@ -334,7 +334,7 @@ func (v *View) detach(s *Store, pos int32) {
 }
 
 // setDesc applies a newer descriptor to a shard.
-func (v *View) setDesc(sh *Shard, d *base.Descriptor) {
+func (v *ClusterView) setDesc(sh *Shard, d *base.Descriptor) {
 	v.updateTotals(sh, -1)
 	first, old := sh.End == "", *sh
 	old.Peers = slices.Clone(sh.Peers)
@@ -378,7 +378,7 @@ func (v *View) setDesc(sh *Shard, d *base.Descriptor) {
 
 // setPeers replaces the peers by those of a descriptor. If a store still holds a replica that the descriptor does not
 // list, its peer stays as a stray.
-func (v *View) setPeers(sh *Shard, d *base.Descriptor) {
+func (v *ClusterView) setPeers(sh *Shard, d *base.Descriptor) {
 	old := sh.Peers
 	peers := make([]Peer, 0, max(len(d.Replicas), len(old)))
 	for _, r := range d.Replicas {
@@ -416,7 +416,7 @@ func (v *View) setPeers(sh *Shard, d *base.Descriptor) {
 }
 
 // shareKeys lets neighbours share the memory of the key between them.
-func (v *View) shareKeys(sh *Shard) {
+func (v *ClusterView) shareKeys(sh *Shard) {
 	if l := v.leftOf(sh); l != nil {
 		sh.Start = l.End
 	}
@@ -427,7 +427,7 @@ func (v *View) shareKeys(sh *Shard) {
 
 // resolveOverlaps marks shards that have been merged away. A shard keeps its start key through splits and merges. If
 // the start key lies in the newer range of another shard, that shard has taken it in.
-func (v *View) resolveOverlaps(sh *Shard) {
+func (v *ClusterView) resolveOverlaps(sh *Shard) {
 	var inside []*Shard
 	v.byKey.AscendGreaterOrEqual(&Shard{Start: sh.Start}, func(o *Shard) bool {
 		if o.Start >= sh.End {
@@ -461,7 +461,7 @@ func (v *View) resolveOverlaps(sh *Shard) {
 }
 
 // removeReplica removes the replica on a store from the view.
-func (v *View) removeReplica(s *Store, sh *Shard) {
+func (v *ClusterView) removeReplica(s *Store, sh *Shard) {
 	p := sh.On(s.ID)
 	if p == nil || !p.Reported() && p.Role != 0 {
 		return
@@ -485,7 +485,7 @@ func (v *View) removeReplica(s *Store, sh *Shard) {
 
 // dropIfGone removes a shard from the view if no store holds a replica and either the shard was merged away or its
 // range was never known.
-func (v *View) dropIfGone(sh *Shard) {
+func (v *ClusterView) dropIfGone(sh *Shard) {
 	if !sh.superseded && sh.End != "" {
 		return
 	}

@@ -30,7 +30,7 @@ func (a *projectedStore) scaledBytes() int64 { return a.weight.Scale(a.bytes) }
 
 // round is the state of one planning round. Nothing of it is kept for the next.
 type round struct {
-	v        *View
+	v        *ClusterView
 	cfg      *Config
 	p        *Planner
 	stores   []projectedStore // by Store.index
@@ -50,7 +50,7 @@ type round struct {
 	recovered             bool              // stores may be chosen that are slow, or have been well again for a short time only
 }
 
-func newRound(p *Planner, v *View, cfg *Config, running []*Operator) *round {
+func newRound(p *Planner, v *ClusterView, cfg *Config, running []*Operator) *round {
 	r := &round{
 		v: v, cfg: cfg, p: p, stores: make([]projectedStore, len(v.order)),
 		inFlight: make(map[base.ShardID]*Operator, len(running)), anchors: make(map[base.ShardID]bool),

@@ -161,7 +161,7 @@ var _ Rules = (*Uniform)(nil)
 
 // bestFit returns an estimate of the best fit under a rule on the present stores. For rules with several groups of constraints the
 // estimate may be too good. Shards then look for better places in vain, with growing pauses.
-func (v *View) bestFit(rule Rule) Fit {
+func (v *ClusterView) bestFit(rule Rule) Fit {
 	fit, ok := v.bestFits[rule]
 	if !ok {
 		fit = v.computeBestFit(rule)
@@ -172,7 +172,7 @@ func (v *View) bestFit(rule Rule) Fit {
 
 // refreshBestFits computes the best fits again if the set of stores that may have replicas has changed. If a best fit
 // has changed, all shards are checked again.
-func (v *View) refreshBestFits() {
+func (v *ClusterView) refreshBestFits() {
 	key := mix(v.labelRevision)
 	for _, s := range v.order {
 		key = mix(key ^ uint64(s.ID)<<1 ^ uint64(bit(s.takesReplicas(), 1)))
@@ -195,7 +195,7 @@ func (v *View) refreshBestFits() {
 }
 
 // computeBestFit returns the zero Fit if there are too few stores, because no better placement is possible then.
-func (v *View) computeBestFit(rule Rule) Fit {
+func (v *ClusterView) computeBestFit(rule Rule) Fit {
 	_, fit := bestPlacement(slices.DeleteFunc(slices.Clone(v.order), func(s *Store) bool { return !s.takesReplicas() }), rule)
 	if fit.Voters > 0 || fit.Learners > 0 {
 		return Fit{}

@@ -49,7 +49,7 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 	var b strings.Builder
 	switch d.Cmd {
 	case "cluster":
-		s.w = newSimulation(NewView(), s.cfg, 32<<20)
+		s.w = newSimulation(NewClusterView(), s.cfg, 32<<20)
 		s.w.now = time.Hour // well after every age that matters
 		s.w.v.advance(s.w.now)
 		s.stores(t, d)

@@ -425,7 +425,7 @@ func (r *round) removeSpare(sh *Shard, spare *Peer, why string) {
 }
 
 // responds reports whether a replica runs, and is heard by its leader.
-func (v *View) responds(sh *Shard, p *Peer) bool {
+func (v *ClusterView) responds(sh *Shard, p *Peer) bool {
 	return v.stores[p.Store].alive && p.Flags&(PeerFaulted|PeerSilent) == 0 && v.leaderHears(sh, p)
 }
 

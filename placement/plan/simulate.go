@@ -72,7 +72,7 @@ type TrialCounts struct {
 
 // Simulate changes a copy of the view and runs the planner on it until it proposes nothing more. The result says what
 // the cluster would do, in which order, and how long it would take. Loads and sizes do not change, and merges are off.
-func Simulate(v *View, cfg Config, t Trial) *TrialResult {
+func Simulate(v *ClusterView, cfg Config, t Trial) *TrialResult {
 	setDefault(&t.Rate, defaults.SnapshotRate)
 	setDefault(&t.Limit, 7*24*time.Hour)
 	setDefault(&t.MaxRounds, 100_000)
@@ -203,7 +203,7 @@ func (w *simulation) summarize(out *TrialResult, nodes map[base.StoreID]*TrialNo
 // simulation carries operators out on its own view, each after the time that it would take. It plays the part of the
 // stores, so it may change the view as reports would.
 type simulation struct {
-	v    *View
+	v    *ClusterView
 	cfg  Config
 	p    *Planner
 	rate float64 // bytes per second of one snapshot
@@ -223,7 +223,7 @@ type runningOperator struct {
 }
 
 // newSimulation returns a simulation that owns and changes the view.
-func newSimulation(v *View, cfg Config, rate float64) *simulation {
+func newSimulation(v *ClusterView, cfg Config, rate float64) *simulation {
 	w := &simulation{
 		v: v, cfg: cfg.WithDefaults(), p: NewPlanner(v.now), rate: rate, now: v.now, dead: make(map[base.StoreID]bool),
 	}

@@ -41,7 +41,7 @@ func (f Fit) saferThan(o Fit) bool {
 }
 
 // keepsFit reports whether a shard is placed at least as well as now after the replica p has moved to a store.
-func (v *View) keepsFit(sh *Shard, p *Peer, to *Store) bool {
+func (v *ClusterView) keepsFit(sh *Shard, p *Peer, to *Store) bool {
 	v.scratch = v.placed(sh, v.scratch)
 	now := sh.rule.Fit(v.scratch)
 	v.scratch = append(v.placed(sh, v.scratch, p.Store), Placed{to, p.Role == base.RoleLearner})
@@ -89,7 +89,7 @@ func (r *round) hasFailedOften(sh *Shard, s *Store) bool {
 	if streak.attempts >= maxTargetFailures && r.v.now < streak.until+r.cfg.MaxBackoff {
 		return true
 	}
-	return r.p.backoffs[sh.ID].failure(s.ID, r.v.now).tries >= maxTargetFailures
+	return r.p.backoffs[sh.ID].failure(s.ID, r.v.now).attempts >= maxTargetFailures
 }
 
 // prospects returns the stores that can fill a vacancy now or soon.

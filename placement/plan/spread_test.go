@@ -11,16 +11,16 @@ import (
 func TestTheWaitForTheBestTargetEnds(t *testing.T) {
 	for name, c := range map[string]struct {
 		n1    Commission
-		spoil func(v *View)
+		spoil func(v *ClusterView)
 		waits time.Duration
 	}{
-		"its copies hang": {Removed, func(*View) {}, 5 * time.Minute},
-		"it keeps old replicas": {Removed, func(v *View) {
+		"its copies hang": {Removed, func(*ClusterView) {}, 5 * time.Minute},
+		"it keeps old replicas": {Removed, func(v *ClusterView) {
 			for sh := range v.Shards("") {
 				v.applyReplicaReport(v.Store(4), &ReplicaReport{Shard: sh.ID, Replica: 9})
 			}
 		}, time.Minute},
-		"it is drained of leaders": {Decommissioning, func(v *View) {
+		"it is drained of leaders": {Decommissioning, func(v *ClusterView) {
 			v.SetMember(Member{ID: 4, Labels: v.Store(4).Labels, Drain: DrainLeaders}, v.now)
 		}, 5 * time.Minute},
 	} {

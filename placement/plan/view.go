@@ -18,11 +18,11 @@ import (
 // ErrStale means that a later report of the same store has already arrived.
 var ErrStale = errors.New("stale report")
 
-// View is the cluster as its stores report it. Only SetMember, Forget, Report, Silence and the passing of time (tick) change it.
+// ClusterView is the cluster as its stores report it. Only SetMember, Forget, Report, Silence and the passing of time (tick) change it.
 //
 // INVARIANT(index): the totals of each Store equal those of a walk over all shards, byKey holds every shard with a
 // range, and Peer.pos is the index of the shard in Store.shards. Check tests this.
-type View struct {
+type ClusterView struct {
 	// Events is called for everything that the reports show to have happened to shards. It may be nil, and must not call
 	// the view.
 	Events func(Event)
@@ -66,9 +66,9 @@ type thresholds struct {
 	mergeRequests, mergeBytesSec uint64
 }
 
-// NewView returns an empty view.
-func NewView() *View {
-	v := &View{
+// NewClusterView returns an empty view.
+func NewClusterView() *ClusterView {
+	v := &ClusterView{
 		stores: make(map[base.StoreID]*Store), shards: make(map[base.ShardID]*Shard),
 		byKey: btree.NewG(64, keyLess), rechecks: make(map[int64][]base.ShardID), handovers: make(map[base.ShardID]*handover),
 		bestFits: make(map[Rule]Fit), copysets: copysetState{layouts: make(map[Rule]*copyset.Layout)},
@@ -87,20 +87,20 @@ func keyLess(a, b *Shard) bool {
 }
 
 // Store returns a store, nil if nothing is known of it.
-func (v *View) Store(id base.StoreID) *Store { return v.stores[id] }
+func (v *ClusterView) Store(id base.StoreID) *Store { return v.stores[id] }
 
 // Stores returns all stores by id. The slice belongs to the view.
-func (v *View) Stores() []*Store { return v.order }
+func (v *ClusterView) Stores() []*Store { return v.order }
 
 // Shard returns a shard, nil if nothing is known of it.
-func (v *View) Shard(id base.ShardID) *Shard { return v.shards[id] }
+func (v *ClusterView) Shard(id base.ShardID) *Shard { return v.shards[id] }
 
 // Len is the number of shards.
-func (v *View) Len() int { return len(v.shards) }
+func (v *ClusterView) Len() int { return len(v.shards) }
 
 // Shards returns the shards whose start is at or above a routing key, in key order. It leaves out shards that have
 // been merged away. The view must not change during the iteration.
-func (v *View) Shards(from string) iter.Seq[*Shard] {
+func (v *ClusterView) Shards(from string) iter.Seq[*Shard] {
 	return func(yield func(*Shard) bool) {
 		v.byKey.AscendGreaterOrEqual(&Shard{Start: from}, func(s *Shard) bool { return s.superseded || yield(s) })
 	}
@@ -108,7 +108,7 @@ func (v *View) Shards(from string) iter.Seq[*Shard] {
 
 // Find returns the shard that owns a routing key, or nil. If two shards claim the key, the one with the newer range
 // owns it.
-func (v *View) Find(key string) *Shard {
+func (v *ClusterView) Find(key string) *Shard {
 	var found *Shard
 	n := 0
 	v.byKey.DescendLessOrEqual(&Shard{Start: key, ID: ^base.ShardID(0)}, func(s *Shard) bool {
@@ -122,7 +122,7 @@ func (v *View) Find(key string) *Shard {
 }
 
 // rightOf returns the shard that begins where this one ends, or nil.
-func (v *View) rightOf(s *Shard) *Shard {
+func (v *ClusterView) rightOf(s *Shard) *Shard {
 	var right *Shard
 	v.byKey.AscendGreaterOrEqual(&Shard{Start: s.End}, func(o *Shard) bool {
 		if o.Start != s.End {
@@ -137,7 +137,7 @@ func (v *View) rightOf(s *Shard) *Shard {
 }
 
 // leftOf returns the shard that ends where this one begins, or nil.
-func (v *View) leftOf(s *Shard) *Shard {
+func (v *ClusterView) leftOf(s *Shard) *Shard {
 	var left *Shard
 	n := 0
 	v.byKey.DescendLessOrEqual(&Shard{Start: s.Start}, func(o *Shard) bool {
@@ -151,7 +151,7 @@ func (v *View) leftOf(s *Shard) *Shard {
 }
 
 // storeOrBlank returns a store. For an unknown id it returns a store without labels that is not part of the view.
-func (v *View) storeOrBlank(id base.StoreID) *Store {
+func (v *ClusterView) storeOrBlank(id base.StoreID) *Store {
 	if s := v.stores[id]; s != nil {
 		return s
 	}
@@ -159,7 +159,7 @@ func (v *View) storeOrBlank(id base.StoreID) *Store {
 }
 
 // ensureStore returns a store, and creates it if it is unknown.
-func (v *View) ensureStore(id base.StoreID) *Store {
+func (v *ClusterView) ensureStore(id base.StoreID) *Store {
 	s := v.stores[id]
 	if s == nil {
 		s = &Store{Member: Member{ID: id}, Seen: v.now}
@@ -172,7 +172,7 @@ func (v *View) ensureStore(id base.StoreID) *Store {
 	return s
 }
 
-func (v *View) renumberStores() {
+func (v *ClusterView) renumberStores() {
 	for i, s := range v.order {
 		s.index = int32(i)
 	}
@@ -180,7 +180,7 @@ func (v *View) renumberStores() {
 
 // SetMember applies the records of the meta shard about a node. A node that has never reported counts as last seen at
 // the first call.
-func (v *View) SetMember(m Member, now time.Duration) {
+func (v *ClusterView) SetMember(m Member, now time.Duration) {
 	v.advance(now)
 	s := v.ensureStore(m.ID)
 	sameLabels := maps.Equal(s.Labels, m.Labels)
@@ -203,7 +203,7 @@ func (v *View) SetMember(m Member, now time.Duration) {
 }
 
 // Forget removes a node that is no longer a member, and the replicas that it has reported.
-func (v *View) Forget(id base.StoreID) {
+func (v *ClusterView) Forget(id base.StoreID) {
 	s := v.stores[id]
 	if s == nil {
 		return
@@ -222,7 +222,7 @@ func (v *View) Forget(id base.StoreID) {
 }
 
 // markStoreDirty makes the checks of all shards on the store run again.
-func (v *View) markStoreDirty(s *Store) {
+func (v *ClusterView) markStoreDirty(s *Store) {
 	v.revision++
 	for _, sh := range s.shards {
 		v.markDirty(sh)
@@ -230,7 +230,7 @@ func (v *View) markStoreDirty(s *Store) {
 }
 
 // markDirty makes the checks of a shard run again in the next round.
-func (v *View) markDirty(sh *Shard) {
+func (v *ClusterView) markDirty(sh *Shard) {
 	if !sh.dirty {
 		sh.dirty = true
 		v.dirty = append(v.dirty, sh)
@@ -238,7 +238,7 @@ func (v *View) markDirty(sh *Shard) {
 }
 
 // recheckAt makes the checks of a shard run again at a later time.
-func (v *View) recheckAt(sh *Shard, at time.Duration) {
+func (v *ClusterView) recheckAt(sh *Shard, at time.Duration) {
 	slot := int64((at + recheckUnit - 1) / recheckUnit)
 	v.rechecks[slot] = append(v.rechecks[slot], sh.ID)
 }
@@ -247,12 +247,12 @@ const recheckUnit = time.Second
 
 // checkTime returns the time that checks use. It is rounded down to whole units, so that a scheduled check finds its
 // time reached.
-func (v *View) checkTime() time.Duration { return v.now / recheckUnit * recheckUnit }
+func (v *ClusterView) checkTime() time.Duration { return v.now / recheckUnit * recheckUnit }
 
-func (v *View) advance(now time.Duration) { v.now = max(v.now, now) }
+func (v *ClusterView) advance(now time.Duration) { v.now = max(v.now, now) }
 
 // tick sets the time of the view. Stores that have been silent for too long now count as down.
-func (v *View) tick(cfg *Config, now time.Duration) {
+func (v *ClusterView) tick(cfg *Config, now time.Duration) {
 	v.advance(now)
 	v.setLimits(cfg)
 	for _, s := range v.order {
@@ -289,38 +289,38 @@ func (v *View) tick(cfg *Config, now time.Duration) {
 
 // Forgive subtracts a time in which the driver received no reports from the silence of all stores, for example because
 // its process was suspended. Without this all stores would count as down. Call it before tick.
-func (v *View) Forgive(deaf, now time.Duration) {
+func (v *ClusterView) Forgive(deaf, now time.Duration) {
 	for _, s := range v.order {
 		s.Seen = min(s.Seen+deaf, max(now, s.Seen))
 	}
 }
 
 // isDown reports whether the replicas of a store have to be replaced.
-func (v *View) isDown(s *Store, cfg *Config) bool {
+func (v *ClusterView) isDown(s *Store, cfg *Config) bool {
 	return s.Commission == Removed || s.ReplacedBy != 0 || v.now-s.Seen > cfg.DownAfter
 }
 
 // Silence records that a store is known to have stopped. Until its next report it is not alive, and the loads of the shards that it
 // has led are unknown. Its replicas are replaced no sooner, because it may be restarting.
-func (v *View) Silence(id base.StoreID) {
+func (v *ClusterView) Silence(id base.StoreID) {
 	if s := v.stores[id]; s != nil {
 		s.silent = true
 	}
 }
 
 // isAlive reports whether a store has reported within cfg.AliveFor, and is not known to have stopped since.
-func (v *View) isAlive(s *Store, cfg *Config) bool {
+func (v *ClusterView) isAlive(s *Store, cfg *Config) bool {
 	return s.Known && !s.silent && s.Commission != Removed && s.ReplacedBy == 0 && v.now-s.Seen <= cfg.AliveFor
 }
 
 // CaughtUp reports whether a replica has the recent writes of its shard, as far as the leader's last report goes. It does not check
 // that the two stores are still alive.
-func (v *View) CaughtUp(sh *Shard, p *Peer) bool {
+func (v *ClusterView) CaughtUp(sh *Shard, p *Peer) bool {
 	return sh.Leader != 0 && v.stores[p.Store].Full && p.Flags&(PeerFaulted|PeerUninitialised|leaderFlags) == 0 && v.leaderHears(sh, p)
 }
 
 // leaderHears returns false if the leader's store has reported that it does not hear the present incarnation of a replica's store.
-func (v *View) leaderHears(sh *Shard, p *Peer) bool {
+func (v *ClusterView) leaderHears(sh *Shard, p *Peer) bool {
 	leader := v.stores[sh.Leader]
 	return leader == nil || leader.contacts == nil || p.Store == sh.Leader || leader.contacts[p.Store] == v.stores[p.Store].Incarnation
 }
@@ -328,14 +328,14 @@ func (v *View) leaderHears(sh *Shard, p *Peer) bool {
 // hasDeadReplica reports whether a replica of a shard does not run or does not respond, even if it does not count as lost yet.
 // Only repairs and drains move the replicas of such a shard. Any other move would keep the shard locked, and might take the
 // store that its repair needs.
-func (v *View) hasDeadReplica(sh *Shard) bool {
+func (v *ClusterView) hasDeadReplica(sh *Shard) bool {
 	return slices.ContainsFunc(sh.Listed(), func(p Peer) bool { return !v.responds(sh, &p) })
 }
 
 // Down reports whether the replicas of a store are to be replaced, as of the last tick.
 func (s *Store) Down() bool { return s.down }
 
-func (v *View) setLimits(cfg *Config) {
+func (v *ClusterView) setLimits(cfg *Config) {
 	l := thresholds{
 		splitSize: cfg.SplitBytes, mergeSize: cfg.MergeBytes,
 		splitRequests: cfg.SplitRequests, splitBytes: cfg.SplitByteRate, splitCPU: cfg.SplitCPUMicros,
@@ -362,14 +362,14 @@ func (v *View) setLimits(cfg *Config) {
 }
 
 // setRule looks up the rule of a shard's range.
-func (v *View) setRule(sh *Shard) {
+func (v *ClusterView) setRule(sh *Shard) {
 	if v.rules != nil && sh.End != "" {
 		sh.rule = v.rules.For(sh.Start, sh.End)
 	}
 }
 
 // splitSize is the size above which a shard splits.
-func (v *View) splitSize(sh *Shard) uint64 {
+func (v *ClusterView) splitSize(sh *Shard) uint64 {
 	if sh.rule != nil {
 		if n := sh.rule.SplitBytes(); n > 0 {
 			return n
@@ -379,7 +379,7 @@ func (v *View) splitSize(sh *Shard) uint64 {
 }
 
 // classify updates the class of a shard. If the class changes, the checks run again.
-func (v *View) classify(sh *Shard) {
+func (v *ClusterView) classify(sh *Shard) {
 	l, c := &v.limits, class(0)
 	over := func(x, limit uint64) bool { return limit > 0 && x > limit }
 	if over(sh.Size, v.splitSize(sh)) {
@@ -421,8 +421,8 @@ func (v *View) classify(sh *Shard) {
 }
 
 // Clone returns an independent copy to try changes on. All its checks run again. It does not pass events on.
-func (v *View) Clone() *View {
-	c := NewView()
+func (v *ClusterView) Clone() *ClusterView {
+	c := NewClusterView()
 	c.now, c.Mismatches = v.now, v.Mismatches
 	for _, s := range v.order {
 		t := *s
@@ -458,7 +458,7 @@ func (v *View) Clone() *View {
 }
 
 // Check compares the totals and indexes with a walk over everything. It is for tests.
-func (v *View) Check() error {
+func (v *ClusterView) Check() error {
 	type sums struct {
 		replicas, leaders, held int
 		bytes, digest           uint64

@@ -31,7 +31,7 @@ func holds(d *base.Descriptor, on base.StoreID, leads bool) ReplicaReport {
 func mustReport(t interface {
 	Helper()
 	Fatal(...any)
-}, v *View, r StoreReport) bool {
+}, v *ClusterView, r StoreReport) bool {
 	t.Helper()
 	want, err := v.Report(&r)
 	if err != nil {
@@ -44,7 +44,7 @@ func mustReport(t interface {
 }
 
 func TestAViewWantsAFullReportFirst(t *testing.T) {
-	v := NewView()
+	v := NewClusterView()
 	d := desc(7, "a", "z", 1, 1, 1, 2, 3)
 	delta := StoreReport{Store: 1, Incarnation: 4, Replicas: []ReplicaReport{holds(d, 1, true)}}
 	if !mustReport(t, v, delta) || v.Len() != 0 {
@@ -77,7 +77,7 @@ func TestAViewWantsAFullReportFirst(t *testing.T) {
 }
 
 func TestAPlannerViewRefusesALateReport(t *testing.T) {
-	v := NewView()
+	v := NewClusterView()
 	r := holds(desc(7, "a", "m", 1, 1, 1, 2), 1, true)
 	r.Behind = []base.ReplicaID{2}
 	early := StoreReport{Store: 1, Incarnation: 4, Number: 8, Full: true, Replicas: []ReplicaReport{r}}
@@ -98,7 +98,7 @@ func TestAPlannerViewRefusesALateReport(t *testing.T) {
 }
 
 func TestTheDigestRevealsALostReport(t *testing.T) {
-	v := NewView()
+	v := NewClusterView()
 	a, b := desc(7, "a", "m", 1, 1, 1), desc(8, "m", "z", 1, 1, 1)
 	var d Digest
 	ra, rb := holds(a, 1, true), holds(b, 1, false)
@@ -121,7 +121,7 @@ func TestTheDigestRevealsALostReport(t *testing.T) {
 }
 
 func TestSplitsAndMergesBecomeEvents(t *testing.T) {
-	v := NewView()
+	v := NewClusterView()
 	var log []string
 	v.Events = func(e Event) { log = append(log, e.Shard.String()+" "+e.Kind.String()+": "+e.Detail()) }
 	expect := func(want ...string) {
@@ -167,7 +167,7 @@ func TestSplitsAndMergesBecomeEvents(t *testing.T) {
 // must equal those of a walk over everything.
 func TestIndexesFollowRandomReports(t *testing.T) {
 	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
-		v := NewView()
+		v := NewClusterView()
 		cfg := Config{}.WithDefaults()
 		type store struct {
 			held map[base.ShardID]ReplicaReport
@@ -278,7 +278,7 @@ func TestAShardLacksAVoterIfOneIsMissingOrFaulted(t *testing.T) {
 		"missing":  {[]base.StoreID{1, 2}, 0, true},
 		"faulted":  {[]base.StoreID{1, 2, 3}, 3, true},
 	} {
-		v, d := NewView(), desc(2, "a", "z", 1, 1, c.stores...)
+		v, d := NewClusterView(), desc(2, "a", "z", 1, 1, c.stores...)
 		for _, id := range c.stores {
 			replica := holds(d, id, id == 1)
 			if id == c.faulted {

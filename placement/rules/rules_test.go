@@ -287,7 +287,7 @@ func bruteMatch(f *Fitter, places []*judgedStore, i int, used []int) int {
 	return best
 }
 
-func TestAStoreWithNewLabelsIsJudgedAnew(t *testing.T) {
+func TestAStoreWithNewLabelsIsJudgedAgain(t *testing.T) {
 	s := mustParse(t, "defaults: {constraints: {required: [pool=a]}}")
 	f := NewFitter(s.Rule(-1))
 	if ok, _ := f.Allows(Store{1, map[string]string{"pool": "a"}}); !ok {

@@ -29,9 +29,9 @@ type Report struct {
 	Level     string
 	// Unhealthy is the check that fails on the node. It is empty if all pass.
 	Unhealthy string
-	// Speaks is the range of cluster versions that the node supports. Accepted is the version that its store accepts.
-	Speaks   clusterversion.Range
-	Accepted clusterversion.Version
+	// Supported is the range of cluster versions that the node supports. Accepted is the version that its store accepts.
+	Supported clusterversion.Range
+	Accepted  clusterversion.Version
 }
 
 // State is what the view knows of one store.
@@ -46,7 +46,7 @@ type State struct {
 	FreeBytes uint64
 	Level     string // ok, low or critical
 	Unhealthy string // the node's failed check, empty if all pass
-	Speaks    clusterversion.Range
+	Supported clusterversion.Range
 	Accepted  clusterversion.Version
 
 	FormerReaders uint32
@@ -70,7 +70,7 @@ type ShardState struct {
 }
 
 // Reports holds the latest report of each store in the memory of the meta shard's leader. A new leader starts with an
-// empty one. The replicas are in a plan.View. It is safe for concurrent use.
+// empty one. The replicas are in a plan.ClusterView. It is safe for concurrent use.
 type Reports struct {
 	clock clock.Clock
 
@@ -125,7 +125,7 @@ func (v *Reports) Add(r *Report) error {
 	s.number, s.seen, s.silent = r.Number, v.clock.Boot(), false
 	s.state = State{
 		Node: r.Node, DiskBytes: r.DiskBytes, HeapBytes: r.HeapBytes, Replicas: r.Replicas, Leaders: r.Leaders,
-		FreeBytes: r.FreeBytes, Level: r.Level, Unhealthy: r.Unhealthy, Speaks: r.Speaks, Accepted: r.Accepted, FormerReaders: r.FormerReaders,
+		FreeBytes: r.FreeBytes, Level: r.Level, Unhealthy: r.Unhealthy, Supported: r.Supported, Accepted: r.Accepted, FormerReaders: r.FormerReaders,
 	}
 	return nil
 }

@@ -62,7 +62,7 @@ type stream struct {
 
 // slot is one operation. Its request id is generation << 32 | index, so that a late answer finds nobody.
 type slot struct {
-	done  func(wire.Answer, error)
+	done  func(wire.Response, error)
 	gen   uint32
 	state slotState
 }
@@ -77,12 +77,12 @@ const (
 )
 
 // send queues one operation.
-func (l *link) send(op *wire.Op, done func(wire.Answer, error)) {
+func (l *link) send(op *wire.Op, done func(wire.Response, error)) {
 	l.mu.Lock()
 	first := len(l.mu.frames) == 0 // the one that wakes the sender
 	if err := l.refuseLocked(op.Size()); err != nil {
 		l.mu.Unlock()
-		done(wire.Answer{}, err)
+		done(wire.Response{}, err)
 		return
 	}
 	l.queueLocked(op, done)
@@ -93,13 +93,13 @@ func (l *link) send(op *wire.Op, done func(wire.Answer, error)) {
 }
 
 // sendMany queues several operations under one lock, so that the sender takes all of them at once.
-func (l *link) sendMany(ops []*wire.Op, dones []func(wire.Answer, error)) {
+func (l *link) sendMany(ops []*wire.Op, dones []func(wire.Response, error)) {
 	total := 0
 	for _, op := range ops {
 		total += op.Size()
 	}
 	type refusal struct {
-		done func(wire.Answer, error)
+		done func(wire.Response, error)
 		err  error
 	}
 	var refused []refusal
@@ -121,7 +121,7 @@ func (l *link) sendMany(ops []*wire.Op, dones []func(wire.Answer, error)) {
 		ctxutil.Poke(l.wake)
 	}
 	for _, r := range refused {
-		r.done(wire.Answer{}, r.err)
+		r.done(wire.Response{}, r.err)
 	}
 }
 
@@ -158,11 +158,11 @@ func (l *link) refuseLocked(size int) error {
 func (l *link) probeLocked() {
 	l.mu.probed = time.Now()
 	// No shard has id 0: refused at the door.
-	l.queueLocked(&wire.Op{Code: wire.OpGet, Key: base.UserStart(), Timeout: 1000}, func(wire.Answer, error) {})
+	l.queueLocked(&wire.Op{Code: wire.OpGet, Key: base.UserStart(), Timeout: 1000}, func(wire.Response, error) {})
 }
 
 // queueLocked encodes an operation into the last frame.
-func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
+func (l *link) queueLocked(op *wire.Op, done func(wire.Response, error)) {
 	size := op.Size()
 	if op.Trace != nil {
 		size += wire.TraceContextSize
@@ -202,7 +202,7 @@ func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 	l.mu.bytes += size
 }
 
-func (l *link) newSlotLocked(done func(wire.Answer, error)) uint64 {
+func (l *link) newSlotLocked(done func(wire.Response, error)) uint64 {
 	var i uint32
 	if n := len(l.mu.free); n > 0 {
 		i = l.mu.free[n-1]
@@ -228,7 +228,7 @@ func (l *link) slotLocked(req uint64) *slot {
 	return nil
 }
 
-func (l *link) freeLocked(i uint32) (done func(wire.Answer, error)) {
+func (l *link) freeLocked(i uint32) (done func(wire.Response, error)) {
 	s := &l.mu.slots[i]
 	done = s.done
 	s.done, s.state = nil, slotFree
@@ -440,12 +440,12 @@ func (l *link) failQueued(err error) {
 	dones := l.collectLocked(slotQueued)
 	l.mu.Unlock()
 	for _, done := range dones {
-		done(wire.Answer{}, err)
+		done(wire.Response{}, err)
 	}
 }
 
 // collectLocked frees all operations in a state; those that were taken back go with the queued ones.
-func (l *link) collectLocked(st slotState) (dones []func(wire.Answer, error)) {
+func (l *link) collectLocked(st slotState) (dones []func(wire.Response, error)) {
 	for i := range l.mu.slots {
 		switch s := &l.mu.slots[i]; {
 		case s.state == st:
@@ -477,7 +477,7 @@ func (l *link) retire(s *stream, err error) {
 		err = fmt.Errorf("stream to %s: %w: %w", l.to, ErrBroken, err)
 	}
 	for _, done := range dones {
-		done(wire.Answer{}, err)
+		done(wire.Response{}, err)
 	}
 }
 
@@ -494,7 +494,7 @@ func (l *link) shut() {
 		l.retire(s, router.ErrClosed)
 	}
 	for _, done := range dones {
-		done(wire.Answer{}, errClosed)
+		done(wire.Response{}, errClosed)
 	}
 }
 
@@ -516,8 +516,8 @@ func (l *link) receive(s *stream) {
 }
 
 type delivery struct {
-	answer wire.Answer
-	done   func(wire.Answer, error)
+	response wire.Response
+	done     func(wire.Response, error)
 }
 
 // deliver completes the operations that a frame answers. The error says that the frame is not one.
@@ -525,7 +525,7 @@ func (l *link) deliver(frame []byte, batch []delivery) ([]delivery, error) {
 	var err error
 	for rest := frame; len(rest) > 0; {
 		var d delivery
-		if rest, err = wire.DecodeAnswer(rest, &d.answer); err != nil {
+		if rest, err = wire.DecodeResponse(rest, &d.response); err != nil {
 			break
 		}
 		batch = append(batch, d)
@@ -533,7 +533,7 @@ func (l *link) deliver(frame []byte, batch []delivery) ([]delivery, error) {
 	l.mu.Lock()
 	l.mu.silent, l.mu.probed = time.Time{}, time.Time{}
 	for i := range batch {
-		req := batch[i].answer.Req
+		req := batch[i].response.Req
 		if s := l.slotLocked(req); s != nil && s.state == slotSent {
 			batch[i].done = l.freeLocked(uint32(req))
 		}
@@ -544,10 +544,10 @@ func (l *link) deliver(frame []byte, batch []delivery) ([]delivery, error) {
 		if d.done == nil {
 			continue // nobody waits any more
 		}
-		if n := len(d.answer.Payload); n > 0 && 2*n < len(frame) {
-			d.answer.Payload = bytes.Clone(d.answer.Payload) // a kept value must not pin a frame of many
+		if n := len(d.response.Payload); n > 0 && 2*n < len(frame) {
+			d.response.Payload = bytes.Clone(d.response.Payload) // a kept value must not pin a frame of many
 		}
-		d.done(d.answer, nil)
+		d.done(d.response, nil)
 		*d = delivery{}
 	}
 	return batch, err

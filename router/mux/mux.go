@@ -102,14 +102,14 @@ func New(open OpenFunc, cfg Config) *Mux {
 }
 
 // Send implements router.Sender. The operation is encoded before Send returns.
-func (m *Mux) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (m *Mux) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if err := ctx.Err(); err != nil {
-		done(wire.Answer{}, fmt.Errorf("%w: %w", err, router.ErrNotSent))
+		done(wire.Response{}, fmt.Errorf("%w: %w", err, router.ErrNotSent))
 		return
 	}
 	l := m.link(to)
 	if l == nil {
-		done(wire.Answer{}, errClosed)
+		done(wire.Response{}, errClosed)
 		return
 	}
 	l.send(op, done)
@@ -117,7 +117,7 @@ func (m *Mux) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(
 
 // SendMany implements router.ManySender: the operations are queued as one, so that they leave in one frame, or in as few as
 // Config.FrameBytes allows.
-func (m *Mux) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Answer, error)) {
+func (m *Mux) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Response, error)) {
 	err := ctx.Err()
 	if err != nil {
 		err = fmt.Errorf("%w: %w", err, router.ErrNotSent)
@@ -128,7 +128,7 @@ func (m *Mux) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, don
 	}
 	if err != nil {
 		for _, done := range dones {
-			done(wire.Answer{}, err)
+			done(wire.Response{}, err)
 		}
 		return
 	}

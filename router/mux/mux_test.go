@@ -22,23 +22,23 @@ import (
 func key(i int) []byte { return base.UserKey(fmt.Appendf(nil, "%04d", i)) }
 
 type outcome struct {
-	answer wire.Answer
-	err    error
+	response wire.Response
+	err      error
 }
 
 // pipe is a FrameStream in memory. The test is the node: it takes frames from sent and puts answer frames into answers.
 type pipe struct {
-	ctx     context.Context
-	sent    chan []byte
-	answers chan []byte
-	broken  chan struct{}
-	once    sync.Once
+	ctx       context.Context
+	sent      chan []byte
+	responses chan []byte
+	broken    chan struct{}
+	once      sync.Once
 }
 
 var errPulled = errors.New("plug pulled")
 
 func newPipe(ctx context.Context) *pipe {
-	return &pipe{ctx: ctx, sent: make(chan []byte), answers: make(chan []byte, 16), broken: make(chan struct{})}
+	return &pipe{ctx: ctx, sent: make(chan []byte), responses: make(chan []byte, 16), broken: make(chan struct{})}
 }
 
 func (p *pipe) pull() { p.once.Do(func() { close(p.broken) }) }
@@ -55,7 +55,7 @@ func (p *pipe) Send(f []byte) error {
 
 func (p *pipe) Recv() ([]byte, error) {
 	select {
-	case f := <-p.answers:
+	case f := <-p.responses:
 		return f, nil
 	case <-p.broken:
 		return nil, errPulled
@@ -83,8 +83,8 @@ func opsOf(t testing.TB, frame []byte) (ops []wire.Op) {
 func echo(t testing.TB, frame []byte) []byte {
 	var out []byte
 	for _, op := range opsOf(t, frame) {
-		a := wire.Answer{Req: op.Req, Payload: op.Key}
-		out = a.Append(out)
+		resp := wire.Response{Req: op.Req, Payload: op.Key}
+		out = resp.Append(out)
 	}
 	return out
 }
@@ -115,11 +115,11 @@ func newRig(cfg Config) *rig {
 func (r *rig) send(i int) (chan outcome, *wire.Op) {
 	ch := make(chan outcome, 2)
 	op := &wire.Op{Code: wire.OpGet, Key: key(i)}
-	r.Send(context.Background(), 1, op, func(a wire.Answer, err error) { ch <- outcome{a, err} })
+	r.Send(context.Background(), 1, op, func(resp wire.Response, err error) { ch <- outcome{resp, err} })
 	return ch, op
 }
 
-func TestMuxSendsWhatWaitsInOneFrameAndMatchesAnswersInAnyOrder(t *testing.T) {
+func TestMuxSendsWhatWaitsInOneFrameAndMatchesResponsesInAnyOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newRig(Config{})
 		defer m.Close()
@@ -138,16 +138,16 @@ func TestMuxSendsWhatWaitsInOneFrameAndMatchesAnswersInAnyOrder(t *testing.T) {
 			t.Fatalf("frames of %d and %d operations, want 1 and 20", len(opsOf(t, f0)), len(ops))
 		}
 		for i := len(ops) - 1; i >= 0; i-- { // backwards, two of them twice, one unknown
-			a := wire.Answer{Req: ops[i].Req, Payload: ops[i].Key}
-			p.answers <- a.Append(a.Append(nil))
+			resp := wire.Response{Req: ops[i].Req, Payload: ops[i].Key}
+			p.responses <- resp.Append(resp.Append(nil))
 		}
-		p.answers <- (&wire.Answer{Req: 1 << 60}).Append(nil)
+		p.responses <- (&wire.Response{Req: 1 << 60}).Append(nil)
 		for i, ch := range chs {
-			if o := <-ch; o.err != nil || string(o.answer.Payload) != string(key(i+1)) {
-				t.Fatalf("operation %d: %q, %v", i+1, o.answer.Payload, o.err)
+			if o := <-ch; o.err != nil || string(o.response.Payload) != string(key(i+1)) {
+				t.Fatalf("operation %d: %q, %v", i+1, o.response.Payload, o.err)
 			}
 		}
-		p.answers <- echo(t, f0)
+		p.responses <- echo(t, f0)
 		if o := <-first; o.err != nil {
 			t.Fatal(o.err)
 		}
@@ -158,10 +158,10 @@ func TestMuxSendsManyInOneFrameOrInFullOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newRig(Config{FrameBytes: 32 << 10})
 		defer m.Close()
-		lot := func(n int) (ops []*wire.Op, dones []func(wire.Answer, error)) {
+		lot := func(n int) (ops []*wire.Op, dones []func(wire.Response, error)) {
 			for i := range n {
 				ops = append(ops, &wire.Op{Code: wire.OpGet, Key: key(i)})
-				dones = append(dones, func(wire.Answer, error) {})
+				dones = append(dones, func(wire.Response, error) {})
 			}
 			return ops, dones
 		}
@@ -180,7 +180,7 @@ func TestMuxSendsManyInOneFrameOrInFullOnes(t *testing.T) {
 		failed := 0
 		ops, dones = lot(3)
 		for i := range dones {
-			dones[i] = func(_ wire.Answer, err error) {
+			dones[i] = func(_ wire.Response, err error) {
 				if errors.Is(err, router.ErrNotSent) {
 					failed++
 				}
@@ -214,7 +214,7 @@ func TestMuxTellsSentFromNotSentWhenAStreamBreaks(t *testing.T) {
 		if ops := opsOf(t, f); len(ops) != 1 || string(ops[0].Key) != string(key(3)) {
 			t.Fatalf("next stream got %v", ops)
 		}
-		p.answers <- echo(t, f)
+		p.responses <- echo(t, f)
 		if o := <-c; o.err != nil {
 			t.Error(o.err)
 		}
@@ -240,7 +240,7 @@ func TestMuxFailsFastWhileANodeIsDownAndComesBack(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		ch, _ := m.send(1)
 		p := <-m.streams
-		p.answers <- echo(t, <-p.sent)
+		p.responses <- echo(t, <-p.sent)
 		if o := <-ch; o.err != nil {
 			t.Error(o.err)
 		}
@@ -269,12 +269,12 @@ func TestMuxTakesBackOnlyWhatHasNotLeft(t *testing.T) {
 		if m.Cancel(1, ops[0].Req) || m.Cancel(2, 5) || m.Cancel(1, 1<<40) {
 			t.Error("took back what is not there")
 		}
-		p.answers <- echo(t, <-p.sent)
+		p.responses <- echo(t, <-p.sent)
 		f := <-p.sent
 		if got := opsOf(t, f); len(got) != 2 || string(got[0].Key) != string(key(2)) || string(got[1].Key) != string(key(4)) {
 			t.Fatalf("sent %v", got)
 		}
-		p.answers <- echo(t, f)
+		p.responses <- echo(t, f)
 		for _, ch := range []chan outcome{sent, chs[1], chs[3]} {
 			if o := <-ch; o.err != nil {
 				t.Error(o.err)
@@ -307,7 +307,7 @@ func TestMuxRefusesNewOperationsToANodeThatHangs(t *testing.T) {
 		if len(ops) != 2 || ops[0].Shard != 0 || ops[0].Code != wire.OpGet {
 			t.Fatalf("after silence went %+v, want a probe and the operation", ops)
 		}
-		p.answers <- (&wire.Answer{Code: wire.ShardNotFound, Req: ops[0].Req}).Append(nil)
+		p.responses <- (&wire.Response{Code: wire.ShardNotFound, Req: ops[0].Req}).Append(nil)
 		synctest.Wait()
 		time.Sleep(1500 * time.Millisecond)
 		m.send(2)
@@ -325,14 +325,14 @@ func TestMuxRefusesNewOperationsToANodeThatHangs(t *testing.T) {
 		}
 		// It comes back and answers everything.
 		for _, f := range got {
-			p.answers <- echo(t, f)
+			p.responses <- echo(t, f)
 		}
 		if o := <-a; o.err != nil {
 			t.Error(o.err)
 		}
 		synctest.Wait()
 		c, _ := m.send(5)
-		p.answers <- echo(t, <-p.sent)
+		p.responses <- echo(t, <-p.sent)
 		if o := <-c; o.err != nil {
 			t.Error(o.err)
 		}
@@ -382,15 +382,15 @@ func TestMuxCopiesSmallValuesOutOfLargeFrames(t *testing.T) {
 		b, opB := m.send(2)
 		<-p.sent
 		small, large := bytes.Repeat([]byte{1}, 100), bytes.Repeat([]byte{2}, 1000)
-		frame := (&wire.Answer{Req: opA.Req, Payload: small}).Append(nil)
-		frame = (&wire.Answer{Req: opB.Req, Payload: large}).Append(frame)
-		p.answers <- frame
+		frame := (&wire.Response{Req: opA.Req, Payload: small}).Append(nil)
+		frame = (&wire.Response{Req: opB.Req, Payload: large}).Append(frame)
+		p.responses <- frame
 		oa, ob := <-a, <-b
 		clear(frame)
-		if !bytes.Equal(oa.answer.Payload, small) {
+		if !bytes.Equal(oa.response.Payload, small) {
 			t.Error("small value points into the frame")
 		}
-		if bytes.Equal(ob.answer.Payload, large) {
+		if bytes.Equal(ob.response.Payload, large) {
 			t.Error("a value that is most of its frame was copied")
 		}
 	})
@@ -404,7 +404,7 @@ func TestMuxDropsAStreamThatSendsGarbage(t *testing.T) {
 			ch, _ := m.send(i)
 			p := <-m.streams
 			<-p.sent
-			p.answers <- garbage
+			p.responses <- garbage
 			if o := <-ch; !errors.Is(o.err, ErrBroken) {
 				t.Errorf("%x: %v", garbage[:3], o.err)
 			}
@@ -432,7 +432,7 @@ func TestMuxCloseFailsEverythingAndJoins(t *testing.T) {
 	if o := <-c; !errors.Is(o.err, router.ErrClosed) || !errors.Is(o.err, router.ErrNotSent) {
 		t.Errorf("after close: %v", o.err)
 	}
-	m.Send(context.Background(), 9, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Answer, err error) {
+	m.Send(context.Background(), 9, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Response, err error) {
 		if !errors.Is(err, router.ErrClosed) {
 			t.Errorf("other node after close: %v", err)
 		}
@@ -453,7 +453,7 @@ func TestMuxCompletesEveryOperationOnceUnderBreaks(t *testing.T) {
 					for n := 1; ; n++ {
 						select {
 						case f := <-p.sent:
-							p.answers <- echo(t, f)
+							p.responses <- echo(t, f)
 						case <-p.ctx.Done():
 							return
 						}
@@ -478,12 +478,12 @@ func TestMuxCompletesEveryOperationOnceUnderBreaks(t *testing.T) {
 				}
 				o := <-ch
 				switch {
-				case o.err == nil && string(o.answer.Payload) == string(key(g*1000+i)):
+				case o.err == nil && string(o.response.Payload) == string(key(g*1000+i)):
 					ok.Add(1)
 				case errors.Is(o.err, ErrBroken) || errors.Is(o.err, router.ErrNotSent):
 					failed.Add(1)
 				default:
-					t.Errorf("%q, %v", o.answer.Payload, o.err)
+					t.Errorf("%q, %v", o.response.Payload, o.err)
 				}
 				if len(ch) != 0 {
 					t.Error("completed twice")
@@ -534,7 +534,7 @@ func TestRareShortOperationsFindOutThatANodeHangs(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		done := make(chan error, 1)
-		m.Send(t.Context(), 1, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Answer, err error) { done <- err })
+		m.Send(t.Context(), 1, &wire.Op{Code: wire.OpGet, Key: key(1)}, func(_ wire.Response, err error) { done <- err })
 		synctest.Wait()
 		select {
 		case err := <-done:

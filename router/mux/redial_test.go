@@ -35,7 +35,7 @@ func TestMuxFindsANodeThatIsBackBeforeAnyoneAsks(t *testing.T) {
 		p := <-m.streams
 		before := m.opens.Load()
 		ch, _ := m.send(0)
-		p.answers <- echo(t, <-p.sent)
+		p.responses <- echo(t, <-p.sent)
 		if o := <-ch; o.err != nil || m.opens.Load() != before {
 			t.Fatalf("after its return: %v, %d streams opened for it", o.err, m.opens.Load()-before)
 		}
@@ -59,7 +59,7 @@ func TestMuxFindsANodeThatIsBackBeforeAnyoneAsks(t *testing.T) {
 		m.fail.Store(nil)
 		ch, _ = m.send(0) // nobody has looked for an hour: this one does
 		p = <-m.streams
-		p.answers <- echo(t, <-p.sent)
+		p.responses <- echo(t, <-p.sent)
 		if o := <-ch; o.err != nil {
 			t.Fatal(o.err)
 		}

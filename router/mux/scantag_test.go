@@ -27,9 +27,9 @@ func TestTheOwnersAndPrioritiesOfOperationsReachTheNode(t *testing.T) {
 			{Code: wire.OpGet, Key: key(3)},
 		}
 		for i := range sent {
-			m.Send(t.Context(), 1, &sent[i], func(wire.Answer, error) {})
+			m.Send(t.Context(), 1, &sent[i], func(wire.Response, error) {})
 		}
-		m.Send(t.Context(), 1, &wire.Op{Code: wire.OpPut, Key: key(0), Low: true}, func(wire.Answer, error) {})
+		m.Send(t.Context(), 1, &wire.Op{Code: wire.OpPut, Key: key(0), Low: true}, func(wire.Response, error) {})
 		ops := opsOf(t, <-(<-opened).sent)
 		for i, want := range sent {
 			got := ops[i]

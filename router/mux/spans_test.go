@@ -38,7 +38,7 @@ func TestTraceContextsGoOnlyWithTheirOperationsToNodesThatTakeThem(t *testing.T)
 				{Code: wire.OpPut, Key: key(2), Trace: &wire.TraceContext{}},
 			}
 			for _, op := range ops {
-				m.Send(t.Context(), 1, op, func(wire.Answer, error) {})
+				m.Send(t.Context(), 1, op, func(wire.Response, error) {})
 			}
 			if !m.Cancel(1, ops[0].Req) {
 				t.Error("a queued operation was not taken back")

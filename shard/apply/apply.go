@@ -18,7 +18,7 @@ import (
 
 // Sink receives the response to one operation. ent is the entry's index in the call, op is the operation's index in that entry, and
 // req is the request id. The receiver may keep the payload.
-type Sink func(ent, op int, req uint64, a wire.Answer)
+type Sink func(ent, op int, req uint64, resp wire.Response)
 
 // Apply adds the effects of committed normal entries to b, ending with the AppliedState of the last one. The entries
 // must follow the applied index without a gap; an entry without data only advances it. The batch of the call before
@@ -32,7 +32,7 @@ type Sink func(ent, op int, req uint64, a wire.Answer)
 //	EpochMismatch    Payload = the shard's descriptor, or what Mismatch makes of it
 //	Invalid          Payload = the reason
 //	Busy             the shard is frozen: as Frozen. With FlagLocked: a prepared part is in the way
-//	Expired, Sealed  see sessions.go and parts.go
+//	Expired, Sealed  see sessions.go and participants.go
 //
 // An error means that the replica must be faulted: b holds part of the effects and must be dropped, answers given to
 // sink in this call are void, and every further call returns the same error.
@@ -55,16 +55,16 @@ func (m *Machine) Apply(b *engine.Batch, ents []raftpb.Entry, sink Sink) error {
 			return m.fault(err)
 		}
 		r.ent = i
-		stamp, written := m.state.Stamp, len(r.writes)
+		timestamp, written := m.state.Timestamp, len(r.writes)
 		if err := r.entry(e); err != nil {
 			return m.fault(fmt.Errorf("entry %d: %w", e.Index, err))
 		}
-		if timeline != 0 && m.state.Stamp != stamp {
-			r.recordEntry(b, timeline, e, stamp, r.writes[written:])
+		if timeline != 0 && m.state.Timestamp != timestamp {
+			r.recordEntry(b, timeline, e, timestamp, r.writes[written:])
 		}
 		m.state.Index, m.state.Term = e.Index, e.Term
 	}
-	r.emitParts(b)
+	r.emitParticipants(b)
 	r.emitSessions(b)
 	r.requests.emit(b, m.desc)
 	if err := r.emitExpiries(b); err != nil {
@@ -101,21 +101,21 @@ type run struct {
 	sessions     []loadedSession // that the call has looked at
 	sessionIndex map[uint64]int  // into sessions
 	requests     requests
-	before       *Parts         // as they were before the call, if it has changed them
+	before       *Participants  // as they were before the call, if it has changed them
 	lookups      engine.Lookups // in use while many
 	many         bool           // expireKeysOf is reading rows
 }
 
 // write is one change to a row or range. Its key and value point into the entry, or to immutable memory.
 type write struct {
-	kind    writeKind
-	freed   int32 // bytes of the value that has expired
-	ent     int32 // put: index of its entry in the call
-	stamp   uint64
-	applied uint64 // stamp of the shard
-	expiry  uint64 // put: of the row; deletion: of the row, if that is why it goes
-	key     []byte
-	value   []byte // put: user bytes; range deletion: exclusive end
+	kind      writeKind
+	freed     int32 // bytes of the value that has expired
+	ent       int32 // put: index of its entry in the call
+	timestamp uint64
+	applied   uint64 // stamp of the shard
+	expiry    uint64 // put: of the row; deletion: of the row, if that is why it goes
+	key       []byte
+	value     []byte // put: user bytes; range deletion: exclusive end
 }
 
 type writeKind uint8
@@ -151,12 +151,12 @@ func (r *run) entry(e *raftpb.Entry) error {
 		return err
 	}
 	op := &r.decoded
-	r.now, r.copied = h.Stamp, 0
+	r.now, r.copied = h.Timestamp, 0
 	r.m.state.Atomic.OpenIntent = 0 // unless an OpRaise repeats it
 	if e.Term != r.m.writeTerm && h.Count > 0 && r.m.state.Freeze == nil {
 		floor, _ := wire.RaiseOf(e.Data)
-		r.m.noteSkip(max(h.Stamp, floor))
-		if h.Stamp != 0 { // otherwise the entry only logs the floor, and the jump to the leader's clock is yet to come
+		r.m.noteSkip(max(h.Timestamp, floor))
+		if h.Timestamp != 0 { // otherwise the entry only logs the floor, and the jump to the leader's clock is yet to come
 			r.m.writeTerm = e.Term
 		}
 	}
@@ -181,13 +181,13 @@ func (r *run) operation(op *wire.Op) error {
 		if err := op.Validate(); errors.Is(err, wire.ErrUnknown) {
 			return fmt.Errorf("%w: %w", err, base.ErrNewer)
 		}
-		r.answer(op, Frozen())
+		r.respond(op, Frozen())
 		return nil
 	}
-	if st.Stamp == math.MaxUint64 {
+	if st.Timestamp == math.MaxUint64 {
 		return errors.New("the shard has run out of version timestamps")
 	}
-	st.Stamp = max(st.Stamp+1, r.now)
+	st.Timestamp = max(st.Timestamp+1, r.now)
 	if err := op.Validate(); err != nil {
 		if errors.Is(err, wire.ErrUnknown) {
 			return fmt.Errorf("%w: %w", err, base.ErrNewer)
@@ -196,7 +196,7 @@ func (r *run) operation(op *wire.Op) error {
 		return nil
 	}
 	if op.Code == wire.OpRaise {
-		st.Stamp = max(st.Stamp, op.Arg)
+		st.Timestamp = max(st.Timestamp, op.Arg)
 		st.Atomic.OpenIntent = max(st.Atomic.OpenIntent, op.OpenIntent())
 		r.ok(op)
 		return nil
@@ -208,13 +208,13 @@ func (r *run) operation(op *wire.Op) error {
 	}
 	if op.Version != d.Epoch.Version {
 		if r.sink != nil {
-			a := wire.Answer{Code: wire.EpochMismatch}
+			resp := wire.Response{Code: wire.EpochMismatch}
 			if r.m.Mismatch != nil {
-				a.Payload = r.m.Mismatch(op)
+				resp.Payload = r.m.Mismatch(op)
 			} else {
-				a.Payload = wire.AppendDescriptors(nil, d)
+				resp.Payload = wire.AppendDescriptors(nil, d)
 			}
-			r.answer(op, a)
+			r.respond(op, resp)
 		}
 		return nil
 	}
@@ -229,7 +229,7 @@ func (r *run) operation(op *wire.Op) error {
 	if st.Atomic.Restoring != "" && r.refuseRestoring(op) {
 		return nil
 	}
-	if r.m.parts != nil && r.refuseLocked(op) {
+	if r.m.participants != nil && r.refuseLocked(op) {
 		return nil
 	}
 	switch op.Code {
@@ -240,7 +240,7 @@ func (r *run) operation(op *wire.Op) error {
 			r.outside(op, op.Key)
 			return nil
 		}
-		r.deleteRange(op.Key, op.Value, st.Stamp)
+		r.deleteRange(op.Key, op.Value, st.Timestamp)
 		r.ok(op)
 		return nil
 	case wire.OpBatch:
@@ -261,7 +261,7 @@ func (r *run) operation(op *wire.Op) error {
 		r.ok(op) // its owner now reads behind every write that was under way
 		return nil
 	case wire.OpPrepare, wire.OpSeal, wire.OpResolve, wire.OpForget, wire.OpSettle:
-		return r.partOp(op)
+		return r.participantOp(op)
 	}
 	r.invalid(op, func() string { return op.Code.String() + " is not allowed in the Raft log" })
 	return nil
@@ -286,9 +286,9 @@ func (r *run) single(op *wire.Op) error {
 		expiry = cur.expiry
 	}
 	if op.Code == wire.OpPut {
-		r.put(op.Key, op.Value, r.m.state.Stamp, expiry)
+		r.put(op.Key, op.Value, r.m.state.Timestamp, expiry)
 	} else {
-		r.delete(op.Key, r.m.state.Stamp)
+		r.delete(op.Key, r.m.state.Timestamp)
 	}
 	r.ok(op)
 	return nil
@@ -298,19 +298,19 @@ func (r *run) put(key, value []byte, version, expiry uint64) {
 	st := &r.m.state
 	st.Stats.PutOps++
 	st.Stats.PutBytes += uint64(len(key) + len(value))
-	r.writes = append(r.writes, write{kind: writePut, ent: int32(r.ent), stamp: version, applied: st.Stamp, expiry: expiry, key: key, value: value})
+	r.writes = append(r.writes, write{kind: writePut, ent: int32(r.ent), timestamp: version, applied: st.Timestamp, expiry: expiry, key: key, value: value})
 }
 
 func (r *run) delete(key []byte, version uint64) {
 	r.m.state.Stats.DeleteOps++
-	r.m.removed = r.m.state.Stamp
-	r.writes = append(r.writes, write{kind: writeDelete, stamp: version, applied: r.m.state.Stamp, key: key})
+	r.m.removed = r.m.state.Timestamp
+	r.writes = append(r.writes, write{kind: writeDelete, timestamp: version, applied: r.m.state.Timestamp, key: key})
 }
 
 func (r *run) deleteRange(lo, hi []byte, version uint64) {
 	r.m.state.Stats.DeleteOps++
-	r.m.removed = r.m.state.Stamp
-	r.writes = append(r.writes, write{kind: writeRange, stamp: version, applied: r.m.state.Stamp, key: lo, value: hi})
+	r.m.removed = r.m.state.Timestamp
+	r.writes = append(r.writes, write{kind: writeRange, timestamp: version, applied: r.m.state.Timestamp, key: lo, value: hi})
 }
 
 // contains reports whether [lo, hi) lies in the shard's range. lo is below hi.
@@ -318,12 +318,12 @@ func contains(d *base.Descriptor, lo, hi []byte) bool {
 	return string(lo) >= string(d.Start) && string(hi) <= string(d.End)
 }
 
-func (r *run) answer(op *wire.Op, a wire.Answer) {
+func (r *run) respond(op *wire.Op, resp wire.Response) {
 	if r.sink == nil {
 		return
 	}
-	a.Req, a.Version = op.Req, r.m.desc.Epoch.Version
-	r.sink(r.ent, r.op, op.Req, a)
+	resp.Req, resp.Version = op.Req, r.m.desc.Epoch.Version
+	r.sink(r.ent, r.op, op.Req, resp)
 }
 
 // invalid takes the reason as a func so that a replica where nobody waits does not format it.
@@ -331,7 +331,7 @@ func (r *run) invalid(op *wire.Op, reason func() string) {
 	if r.sink == nil {
 		return
 	}
-	r.answer(op, wire.Answer{Code: wire.Invalid, Payload: []byte(reason())})
+	r.respond(op, wire.Response{Code: wire.Invalid, Payload: []byte(reason())})
 }
 
 // outside rejects a key that the shard does not have. Released routers match the text, because they do not know the flag.
@@ -340,7 +340,7 @@ func (r *run) outside(op *wire.Op, key []byte) {
 		return
 	}
 	text := fmt.Appendf(nil, "%s: key %.64q is outside the range of %s", op.Code, key, r.m.desc.Shard)
-	r.answer(op, wire.Answer{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: text})
+	r.respond(op, wire.Response{Code: wire.Invalid, Flags: wire.FlagMisrouted, Payload: text})
 }
 
 // Batch. Check: every step's range, so that a step out of range refuses the whole. Run: conditions are evaluated and
@@ -353,7 +353,7 @@ func (r *run) batch(op *wire.Op) error {
 		r.outside(op, op.Key)
 		return nil
 	}
-	r.m.state.Stamp = max(r.m.state.Stamp, r.versionOf(op))
+	r.m.state.Timestamp = max(r.m.state.Timestamp, r.versionOf(op))
 	r.number = 0
 	begin, held, err := r.steps(op, op.Value)
 	if held {
@@ -371,7 +371,7 @@ func (r *run) versionOf(op *wire.Op) uint64 {
 	if op.HasFixedVersion() {
 		return op.Arg
 	}
-	return r.m.state.Stamp
+	return r.m.state.Timestamp
 }
 
 // fenced applies a validated OpFenced (K11).
@@ -407,7 +407,7 @@ func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err 
 		}
 	}
 	if r.copied >= maxCopied && op.CopiesRows() {
-		r.answer(op, wire.Answer{Code: wire.Busy, Arg: 1, Payload: []byte("too many large values are being touched or appended " +
+		r.respond(op, wire.Response{Code: wire.Busy, Arg: 1, Payload: []byte("too many large values are being touched or appended " +
 			"to at once; try again")})
 		return begin, false, nil
 	}
@@ -420,7 +420,7 @@ func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err 
 			return begin, held, err
 		}
 		if op.HasFixedVersion() { // the removal would get a higher version than the batch that follows it
-			r.answer(op, wire.Answer{Code: wire.Sealed})
+			r.respond(op, wire.Response{Code: wire.Sealed})
 			return begin, false, nil
 		}
 		// Before the savepoint: a row that a failed condition has called absent must not come back.
@@ -444,7 +444,7 @@ func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bo
 			if cur, err = r.lookup(s.Key, mark); !swept && r.due(cur) {
 				err = errDue
 			} else if r.overdue(s.Key, cur.expiry) {
-				r.answer(op, Locked(nil))
+				r.respond(op, Locked(nil))
 				return false, nil
 			}
 			held = holds(&s, cur)
@@ -600,7 +600,7 @@ func (r *run) emitPoints(b *engine.Batch, ents []raftpb.Entry, from, to int) {
 			continue
 		}
 		if w.kind == writePut {
-			b.PutFrom(r.m.desc.Shard, &ents[w.ent], w.key, engine.ValueHeader{Version: w.stamp, Expiry: w.expiry}, w.value)
+			b.PutFrom(r.m.desc.Shard, &ents[w.ent], w.key, engine.ValueHeader{Version: w.timestamp, Expiry: w.expiry}, w.value)
 		} else {
 			b.Delete(w.key)
 		}
@@ -652,16 +652,16 @@ func putRun(r *run) {
 // INVARIANT(applied): state.Index is the index of the last entry whose effects went into a batch.
 // TestCutsAndCrashesDoNotShow tests this.
 // INVARIANT(stamp): state.Stamp is at least the version of every value of the shard.
-// TestStampsRiseWhateverTheLeadersClockDoes tests this for writes.
+// TestTimestampsRiseWhateverTheLeadersClockDoes tests this for writes.
 type Machine struct {
 	engine *engine.Engine
 	desc   *base.Descriptor
 	state  engine.AppliedState
 	broken error // first error; the state is not that of any index any more
 
-	parts   *Parts // nil: none, or not loaded yet
-	removed uint64 // no row was removed at a higher stamp
-	cacheID uint64 // of its entries in Sessions; 0: it has none
+	participants *Participants // nil: none, or not loaded yet
+	removed      uint64        // no row was removed at a higher stamp
+	cacheID      uint64        // of its entries in Sessions; 0: it has none
 
 	requestBytes uint64 // of the request records that were written, until they are taken
 
@@ -682,15 +682,15 @@ type Machine struct {
 
 // New returns the machine of a shard that stands at st under descriptor d, both as loaded from the engine.
 func New(e *engine.Engine, d *base.Descriptor, st engine.AppliedState) *Machine {
-	return &Machine{engine: e, desc: d, state: st, removed: st.Stamp}
+	return &Machine{engine: e, desc: d, state: st, removed: st.Timestamp}
 }
 
 // Removed returns a stamp above which no row of the shard was removed. It is no part of the state: a new machine knows
 // less than an old one.
 func (m *Machine) Removed() uint64 { return m.removed }
 
-// Stamp returns Applied().Stamp.
-func (m *Machine) Stamp() uint64 { return m.state.Stamp }
+// Timestamp returns Applied().Stamp.
+func (m *Machine) Timestamp() uint64 { return m.state.Timestamp }
 
 // Applied returns the state after the last call. It is in the engine once that call's batch is committed. Its Conf must
 // not be changed.
@@ -750,18 +750,18 @@ func (m *Machine) ApplyBoundary(
 		b.SetDescriptor(d)
 	}
 	if st != nil {
-		if st.Stamp < m.state.Stamp {
+		if st.Timestamp < m.state.Timestamp {
 			return m.fault(fmt.Errorf("boundary entry %d: the version timestamp decreases from "+
-				"%d to %d", index, m.state.Stamp, st.Stamp))
+				"%d to %d", index, m.state.Timestamp, st.Timestamp))
 		}
 		if merged {
 			m.skips = nil // the other shard may have had those stamps
-		} else if term != m.writeTerm && st.Stamp > m.state.Stamp {
-			m.noteSkip(st.Stamp)
+		} else if term != m.writeTerm && st.Timestamp > m.state.Timestamp {
+			m.noteSkip(st.Timestamp)
 			m.writeTerm = term
 		}
 		m.state = *st
-		m.removed, m.cacheID = st.Stamp, 0 // a merge brings the history and the sessions of another shard
+		m.removed, m.cacheID = st.Timestamp, 0 // a merge brings the history and the sessions of another shard
 	}
 	m.state.Index, m.state.Term = index, term
 	b.SetApplied(m.desc.Shard, &m.state)

@@ -22,7 +22,7 @@ func TestOperationsAndConditions(t *testing.T) {
 		arg  uint64
 		step uint32 // of ConditionFailed
 	}
-	ok := func(stamp uint64) want { return want{code: wire.OK, arg: stamp} }
+	ok := func(timestamp uint64) want { return want{code: wire.OK, arg: timestamp} }
 	failed := func(version uint64, step uint32) want { return want{wire.ConditionFailed, version, step} }
 	invalid := want{code: wire.Invalid}
 	put := func(k, v string) wire.Sub { return step(wire.OpPut, k, v) }
@@ -31,7 +31,7 @@ func TestOperationsAndConditions(t *testing.T) {
 	absent := func(k string) wire.Sub { return step(wire.OpCheckAbsent, k, "") }
 	present := func(k string) wire.Sub { return step(wire.OpCheckPresent, k, "") }
 	value := func(k, v string) wire.Sub { return step(wire.OpCheckValue, k, v) }
-	wrong := func(o wire.Op, mend func(*wire.Op)) wire.Op { mend(&o); return o }
+	wrong := func(o wire.Op, edit func(*wire.Op)) wire.Op { edit(&o); return o }
 	const (
 		c    = "c=old@101"
 		d    = "d=dee@102"
@@ -143,18 +143,18 @@ func TestOperationsAndConditions(t *testing.T) {
 				t.Fatalf("%d answers, want %d", len(got), len(tc.want))
 			}
 			for i, w := range tc.want {
-				a := got[i]
-				if a.Code != w.code || a.Arg != w.arg || a.Version != 4 {
+				resp := got[i]
+				if resp.Code != w.code || resp.Arg != w.arg || resp.Version != 4 {
 					t.Errorf("operation %d: %s, arg %d, epoch %d, want %s, %d, 4 (%s)",
-						i, a.Code, a.Arg, a.Version, w.code, w.arg, a.Payload)
+						i, resp.Code, resp.Arg, resp.Version, w.code, w.arg, resp.Payload)
 				}
-				switch a.Code {
+				switch resp.Code {
 				case wire.ConditionFailed:
-					if len(a.Payload) != 4 || binary.BigEndian.Uint32(a.Payload) != w.step {
-						t.Errorf("operation %d: failed step %x, want %d", i, a.Payload, w.step)
+					if len(resp.Payload) != 4 || binary.BigEndian.Uint32(resp.Payload) != w.step {
+						t.Errorf("operation %d: failed step %x, want %d", i, resp.Payload, w.step)
 					}
 				case wire.Invalid:
-					if len(a.Payload) == 0 {
+					if len(resp.Payload) == 0 {
 						t.Errorf("operation %d: no reason", i)
 					}
 				}
@@ -182,10 +182,10 @@ func TestOtherEpochIsAnsweredWithTheDescriptor(t *testing.T) {
 	stale, ahead := op(wire.OpPut, "c", "1"), batchOp(step(wire.OpPut, "x", "out of range, but the route is older"))
 	stale.Version, ahead.Version = 3, 5
 	stale.Req, ahead.Req = 11, 12
-	for i, a := range s.apply([]raftpb.Entry{s.next(1, stale, ahead)}, false)[0] {
-		ds, err := wire.DecodeDescriptors(a.Payload)
-		if a.Code != wire.EpochMismatch || a.Version != 4 || a.Req != uint64(11+i) || err != nil {
-			t.Fatalf("answer %+v, %v", a, err)
+	for i, resp := range s.apply([]raftpb.Entry{s.next(1, stale, ahead)}, false)[0] {
+		ds, err := wire.DecodeDescriptors(resp.Payload)
+		if resp.Code != wire.EpochMismatch || resp.Version != 4 || resp.Req != uint64(11+i) || err != nil {
+			t.Fatalf("answer %+v, %v", resp, err)
 		}
 		if len(ds) != 1 || ds[0].String() != testDescriptor().String() {
 			t.Fatalf("descriptors %v", ds)
@@ -213,8 +213,8 @@ func TestMembershipChangesDoNotDisturbDataOperations(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.commit(b, true)
-	if a := s.apply([]raftpb.Entry{s.next(9, op(wire.OpPut, "c", "1"))}, true)[0][0]; a.Code != wire.OK || a.Arg != 9 {
-		t.Fatalf("answer %+v", a)
+	if resp := s.apply([]raftpb.Entry{s.next(9, op(wire.OpPut, "c", "1"))}, true)[0][0]; resp.Code != wire.OK || resp.Arg != 9 {
+		t.Fatalf("answer %+v", resp)
 	}
 	s.crash(0, 1)
 	st := s.m.Applied()
@@ -227,7 +227,7 @@ func TestMembershipChangesDoNotDisturbDataOperations(t *testing.T) {
 }
 
 func TestConfChangeMayNotTouchTheRange(t *testing.T) {
-	for name, mend := range map[string]func(*base.Descriptor){
+	for name, edit := range map[string]func(*base.Descriptor){
 		"shard":   func(d *base.Descriptor) { d.Shard++ },
 		"version": func(d *base.Descriptor) { d.Epoch.Version++ },
 		"start":   func(d *base.Descriptor) { d.Start = []byte("\x02a") },
@@ -239,7 +239,7 @@ func TestConfChangeMayNotTouchTheRange(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newStore(t)
 			d := testDescriptor()
-			mend(d)
+			edit(d)
 			b := s.engine.NewBatch()
 			defer b.Close()
 			if err := s.m.ApplyConfState(b, engine.InitialIndex+1, 6, nil, d); err == nil {
@@ -249,13 +249,13 @@ func TestConfChangeMayNotTouchTheRange(t *testing.T) {
 	}
 }
 
-func TestStampsRiseWhateverTheLeadersClockDoes(t *testing.T) {
+func TestTimestampsRiseWhateverTheLeadersClockDoes(t *testing.T) {
 	s := newStore(t)
 	p := op(wire.OpPut, "c", "1")
 	var got []uint64
-	for _, stamp := range []uint64{100, 50, 0, 103, 104, 1000} {
-		for _, a := range s.apply([]raftpb.Entry{s.next(stamp, p, p)}, false)[0] {
-			got = append(got, a.Arg)
+	for _, timestamp := range []uint64{100, 50, 0, 103, 104, 1000} {
+		for _, resp := range s.apply([]raftpb.Entry{s.next(timestamp, p, p)}, false)[0] {
+			got = append(got, resp.Arg)
 		}
 	}
 	want := []uint64{100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 1000, 1001}
@@ -271,7 +271,7 @@ func TestEmptyEntriesAdvance(t *testing.T) {
 	at := s.m.Applied().Index
 	s.apply([]raftpb.Entry{{Index: at + 1, Term: 6}, {Index: at + 2, Term: 7}}, true)
 	s.crash(0, 1)
-	if st := s.m.Applied(); st.Index != at+2 || st.Term != 7 || st.Stamp != 0 {
+	if st := s.m.Applied(); st.Index != at+2 || st.Term != 7 || st.Timestamp != 0 {
 		t.Fatalf("applied %+v", st)
 	}
 	b := s.engine.NewBatch()
@@ -301,14 +301,14 @@ func TestStatisticsCountAppliedCommandsOnly(t *testing.T) {
 // What this binary does not know stops the replica, and nothing of the call is stored.
 func TestUnknownCommandsFault(t *testing.T) {
 	good := op(wire.OpPut, "c", "1")
-	mendOp := func(mend func(*wire.Op)) func(*raftpb.Entry) {
+	editOp := func(edit func(*wire.Op)) func(*raftpb.Entry) {
 		return func(e *raftpb.Entry) {
 			o := good
-			mend(&o)
+			edit(&o)
 			e.Data = entry(e.Index, e.Term, 1, good, o).Data
 		}
 	}
-	for name, mend := range map[string]func(*raftpb.Entry){
+	for name, edit := range map[string]func(*raftpb.Entry){
 		"layout":          func(e *raftpb.Entry) { e.Data[0] = 2 },
 		"kind":            func(e *raftpb.Entry) { e.Data[1] = 9 },
 		"reserved byte":   func(e *raftpb.Entry) { e.Data[3] = 1 },
@@ -321,18 +321,18 @@ func TestUnknownCommandsFault(t *testing.T) {
 		"gap":             func(e *raftpb.Entry) { e.Index++ },
 		"again":           func(e *raftpb.Entry) { e.Index-- },
 		"older term":      func(e *raftpb.Entry) { e.Term = engine.InitialTerm - 1 },
-		"operation":       mendOp(func(o *wire.Op) { o.Code = 8 }),
-		"flag":            mendOp(func(o *wire.Op) { o.Flags = 0x40 }),
-		"flag elsewhere":  mendOp(func(o *wire.Op) { o.Flags = wire.FlagReverse }),
-		"step":            mendOp(func(o *wire.Op) { *o = batchOp(step(200, "c", "")) }),
-		"step flag":       mendOp(func(o *wire.Op) { *o = batchOp(step(wire.OpPut, "c", "")); o.Value[1] = 1 }),
-		"in other epochs": mendOp(func(o *wire.Op) { o.Code, o.Version = 8, 1 }),
+		"operation":       editOp(func(o *wire.Op) { o.Code = 8 }),
+		"flag":            editOp(func(o *wire.Op) { o.Flags = 0x40 }),
+		"flag elsewhere":  editOp(func(o *wire.Op) { o.Flags = wire.FlagReverse }),
+		"step":            editOp(func(o *wire.Op) { *o = batchOp(step(200, "c", "")) }),
+		"step flag":       editOp(func(o *wire.Op) { *o = batchOp(step(wire.OpPut, "c", "")); o.Value[1] = 1 }),
+		"in other epochs": editOp(func(o *wire.Op) { o.Code, o.Version = 8, 1 }),
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newStore(t)
 			before := s.dump()
 			e := s.next(1, good)
-			mend(&e)
+			edit(&e)
 			b := s.engine.NewBatch()
 			err := s.m.Apply(b, []raftpb.Entry{e}, nil)
 			b.Close()
@@ -352,7 +352,7 @@ func TestUnknownCommandsFault(t *testing.T) {
 	}
 }
 
-func TestUsedUpStampsFault(t *testing.T) {
+func TestUsedUpTimestampsFault(t *testing.T) {
 	s := newStore(t)
 	s.apply([]raftpb.Entry{s.next(math.MaxUint64, op(wire.OpPut, "c", "1"))}, false)
 	b := s.engine.NewBatch()
@@ -363,8 +363,8 @@ func TestUsedUpStampsFault(t *testing.T) {
 }
 
 func TestAMisroutedKeyGetsTheFlagAndTheReleasedText(t *testing.T) {
-	a := newStore(t).want(wire.Invalid, today, op(wire.OpPut, "z", "v"))
-	if a.Flags != wire.FlagMisrouted || !strings.Contains(string(a.Payload), `" is outside the range of s`) {
-		t.Errorf("flags %#x, %q", a.Flags, a.Payload)
+	resp := newStore(t).want(wire.Invalid, today, op(wire.OpPut, "z", "v"))
+	if resp.Flags != wire.FlagMisrouted || !strings.Contains(string(resp.Payload), `" is outside the range of s`) {
+		t.Errorf("flags %#x, %q", resp.Flags, resp.Payload)
 	}
 }

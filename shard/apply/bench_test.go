@@ -60,9 +60,9 @@ func BenchmarkApply(b *testing.B) {
 			ents := benchCall(c.value, c.mk)
 			batch := s.engine.NewBatch()
 			defer batch.Close()
-			sink := func(_, _ int, _ uint64, a wire.Answer) {
-				if a.Code != wire.OK {
-					b.Fatalf("%s: %s", a.Code, a.Payload)
+			sink := func(_, _ int, _ uint64, resp wire.Response) {
+				if resp.Code != wire.OK {
+					b.Fatalf("%s: %s", resp.Code, resp.Payload)
 				}
 			}
 			b.ReportAllocs()
@@ -122,8 +122,8 @@ func TestUnconditionalPutDoesNotAllocate(t *testing.T) {
 	batch := s.engine.NewBatch()
 	defer batch.Close()
 	ok := 0
-	sink := func(_, _ int, _ uint64, a wire.Answer) {
-		if a.Code == wire.OK {
+	sink := func(_, _ int, _ uint64, resp wire.Response) {
+		if resp.Code == wire.OK {
 			ok++
 		}
 	}
@@ -165,10 +165,10 @@ func TestLargestBatchOfRangesAndConditions(t *testing.T) {
 	steps = append(steps, step(wire.OpCheckAbsent, key(0), ""))
 	o := batchOp(steps...)
 	// Fails at the end, in one call with itself: everything is taken back, then done again.
-	for _, answers := range s.apply([]raftpb.Entry{s.next(1, o, o)}, false) {
-		for _, a := range answers {
-			if a.Code != wire.ConditionFailed || binary.BigEndian.Uint32(a.Payload) != uint32(len(steps)-1) {
-				t.Fatalf("%s %x, want the last of %d steps to fail", a.Code, a.Payload, len(steps))
+	for _, responses := range s.apply([]raftpb.Entry{s.next(1, o, o)}, false) {
+		for _, resp := range responses {
+			if resp.Code != wire.ConditionFailed || binary.BigEndian.Uint32(resp.Payload) != uint32(len(steps)-1) {
+				t.Fatalf("%s %x, want the last of %d steps to fail", resp.Code, resp.Payload, len(steps))
 			}
 		}
 	}

@@ -15,17 +15,17 @@ const (
 // memory. The changes of one batch have the same version, even if they have the same key. A deletion is reported even if no row
 // existed.
 type Change struct {
-	Kind    ChangeKind
-	Key     []byte
-	End     []byte // of a range, exclusive
-	Value   []byte // of a put
-	Version uint64
-	Stamp   uint64 // of the shard then: it follows the log, which the Version of a batch over shards does not
-	Expiry  uint64 // of the row that was put or has expired; 0: none
+	Kind      ChangeKind
+	Key       []byte
+	End       []byte // of a range, exclusive
+	Value     []byte // of a put
+	Version   uint64
+	Timestamp uint64 // of the shard then: it follows the log, which the Version of a batch over shards does not
+	Expiry    uint64 // of the row that was put or has expired; 0: none
 }
 
 func (w *write) change() Change {
-	c := Change{Kind: ChangeDelete, Key: w.key, Version: w.stamp, Stamp: w.applied, Expiry: w.expiry}
+	c := Change{Kind: ChangeDelete, Key: w.key, Version: w.timestamp, Timestamp: w.applied, Expiry: w.expiry}
 	switch {
 	case w.kind == writePut:
 		c.Kind, c.Value = ChangePut, w.value

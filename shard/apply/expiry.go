@@ -11,25 +11,25 @@ import (
 func (r *run) due(cur current) bool { return cur.expiry != 0 && cur.expiry <= r.now }
 
 // keeps reports whether a prepared part depends on the row of a key, so that it cannot be removed.
-func (t *Parts) keeps(key []byte) bool {
+func (t *Participants) keeps(key []byte) bool {
 	return len(t.Locked()) > 0 && t.Holder(&wire.Footprint{Writes: wire.Spans{wire.SpanOf(key)}}) != nil
 }
 
 // overdue reports whether only a lock keeps a row. No further condition may rest on it, or overlapping ones would keep it for ever.
 func (r *run) overdue(key []byte, expiry uint64) bool {
-	return r.due(current{expiry: expiry}) && r.m.parts.keeps(key)
+	return r.due(current{expiry: expiry}) && r.m.participants.keeps(key)
 }
 
 // lookupLive is lookup between two operations. It first removes the row if that is due.
 func (r *run) lookupLive(key []byte) (current, error) {
 	cur, err := r.lookup(key, len(r.writes))
-	if err != nil || !r.due(cur) || r.m.parts.keeps(key) {
+	if err != nil || !r.due(cur) || r.m.participants.keeps(key) {
 		return cur, err
 	}
-	r.delete(key, r.m.state.Stamp)
+	r.delete(key, r.m.state.Timestamp)
 	w := &r.writes[len(r.writes)-1]
 	w.expiry, w.freed = cur.expiry, int32(len(cur.value))
-	r.m.state.Stamp++ // the operation may write the key, and each change has a version of its own
+	r.m.state.Timestamp++ // the operation may write the key, and each change has a version of its own
 	return current{}, nil
 }
 

@@ -23,9 +23,9 @@ func commands() []struct {
 	stale := op(wire.OpPut, "c", "stale route")
 	stale.Version--
 	logs := []struct {
-		name  string
-		stamp uint64
-		ops   []wire.Op
+		name      string
+		timestamp uint64
+		ops       []wire.Op
 	}{
 		{"put", 1000, []wire.Op{op(wire.OpPut, "c", "one"), op(wire.OpPut, "d", "two"), op(wire.OpPut, "e", "three")}},
 		{"put if version", 1100, []wire.Op{
@@ -52,7 +52,7 @@ func commands() []struct {
 		out = append(out, struct {
 			name string
 			data []byte
-		}{l.name, entry(engine.InitialIndex+1+uint64(i), 6, l.stamp, l.ops...).Data})
+		}{l.name, entry(engine.InitialIndex+1+uint64(i), 6, l.timestamp, l.ops...).Data})
 	}
 	return append(out, struct {
 		name string
@@ -68,10 +68,10 @@ func TestCommandsAreGolden(t *testing.T) {
 		bytes.Add(c.name, c.data)
 		e := raftpb.Entry{Index: engine.InitialIndex + 1 + uint64(i), Term: 6, Data: c.data}
 		var text strings.Builder
-		for _, a := range s.apply([]raftpb.Entry{e}, false)[0] {
-			fmt.Fprintf(&text, "%s req %d arg %d epoch %d", a.Code, a.Req, a.Arg, a.Version)
-			if a.Code != wire.Invalid && len(a.Payload) > 0 { // a reason is for people and may be reworded
-				fmt.Fprintf(&text, " %x", a.Payload)
+		for _, resp := range s.apply([]raftpb.Entry{e}, false)[0] {
+			fmt.Fprintf(&text, "%s req %d arg %d epoch %d", resp.Code, resp.Req, resp.Arg, resp.Version)
+			if resp.Code != wire.Invalid && len(resp.Payload) > 0 { // a reason is for people and may be reworded
+				fmt.Fprintf(&text, " %x", resp.Payload)
 			}
 			text.WriteByte('\n')
 		}
@@ -130,9 +130,9 @@ func FuzzApply(f *testing.F) {
 func (s *store) reset() *model {
 	d := testDescriptor()
 	st := engine.AppliedState{
-		Index: engine.InitialIndex, Term: engine.InitialTerm, Stamp: 1000, Conf: engine.ConfStateOf(d),
+		Index: engine.InitialIndex, Term: engine.InitialTerm, Timestamp: 1000, Conf: engine.ConfStateOf(d),
 	}
-	m := newModel(d, st.Index, st.Term, st.Stamp)
+	m := newModel(d, st.Index, st.Term, st.Timestamp)
 	b := s.engine.NewBatch()
 	b.DeleteRange(base.UserStart(), base.UserEnd())
 	b.SetDescriptor(d)
@@ -151,7 +151,7 @@ func (s *store) reset() *model {
 func (s *store) try(ents []raftpb.Entry) ([]reply, error) {
 	var out []reply
 	b := s.engine.NewBatch()
-	err := s.m.Apply(b, ents, func(_, _ int, _ uint64, a wire.Answer) { out = append(out, replyOf(a)) })
+	err := s.m.Apply(b, ents, func(_, _ int, _ uint64, resp wire.Response) { out = append(out, replyOf(resp)) })
 	if err != nil {
 		b.Close()
 		return nil, err

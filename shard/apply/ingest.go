@@ -16,7 +16,7 @@ func (m *Machine) DecideIngest(c *wire.Ingest) (next *engine.AppliedState, refus
 	switch {
 	case st.Freeze != nil:
 		return nil, fmt.Errorf("the shard is frozen, to be merged into %s", st.Freeze.Into), nil
-	case st.Stamp >= c.Version:
+	case st.Timestamp >= c.Version:
 		return nil, errors.New("the shard was written to while the rows were staged"), nil
 	}
 	if c.Rows > 0 {
@@ -24,7 +24,7 @@ func (m *Machine) DecideIngest(c *wire.Ingest) (next *engine.AppliedState, refus
 			return nil, refused, err
 		}
 	}
-	st.Stamp = max(c.Version, c.Now)
+	st.Timestamp = max(c.Version, c.Now)
 	st.Stats.PutOps += c.Rows
 	st.Stats.PutBytes += c.Bytes
 	return &st, nil, nil
@@ -37,7 +37,7 @@ func (m *Machine) checkVacant(span wire.Span) (refused, err error) {
 	if err := m.Load(); err != nil {
 		return nil, err
 	}
-	if m.parts.Holder(&wire.Footprint{Writes: wire.Spans{span}}) != nil {
+	if m.participants.Holder(&wire.Footprint{Writes: wire.Spans{span}}) != nil {
 		return errors.New("a batch has locked keys in the range"), nil
 	}
 	it, err := m.engine.NewPage(span.Start, span.End, false, engine.Work{Keys: math.MaxInt})

@@ -127,7 +127,7 @@ func (o *overlay) find(writes []write, key []byte) (cur current, ok bool) {
 	if !ok || writes[at].kind != writePut {
 		return current{}, ok
 	}
-	return current{version: writes[at].stamp, expiry: writes[at].expiry, value: writes[at].value}, true
+	return current{version: writes[at].timestamp, expiry: writes[at].expiry, value: writes[at].value}, true
 }
 
 // deletedUntil returns the end of the deleted range that key lies in, or nil.

@@ -17,8 +17,8 @@ import (
 
 // Frozen is the answer of a frozen shard to every request: nothing has happened, and the shard will soon be thawed or
 // be part of its left neighbour.
-func Frozen() wire.Answer {
-	return wire.Answer{Code: wire.Busy, Arg: frozenMs, Payload: []byte("frozen for a merge")}
+func Frozen() wire.Response {
+	return wire.Response{Code: wire.Busy, Arg: frozenMs, Payload: []byte("frozen for a merge")}
 }
 
 // frozenMs is the back-off that the answer suggests. A merge that goes well takes a few syncs and round trips.
@@ -81,7 +81,7 @@ func MergeStates(
 	d *base.Descriptor, left, right *engine.AppliedState, c *wire.CommitMerge,
 ) (next engine.AppliedState) {
 	next = *left
-	next.Stamp = max(left.Stamp, right.Stamp)
+	next.Timestamp = max(left.Timestamp, right.Timestamp)
 	next.Stats = engine.Stats{
 		PutBytes:  left.Stats.PutBytes + right.Stats.PutBytes,
 		PutOps:    left.Stats.PutOps + right.Stats.PutOps,

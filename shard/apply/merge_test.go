@@ -57,7 +57,7 @@ func TestFreezeAndThawAreDecidedByTheStateAlone(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, d := mergeDescs()
-			st := engine.AppliedState{Index: 49, Term: 6, Stamp: 77}
+			st := engine.AppliedState{Index: 49, Term: 6, Timestamp: 77}
 			f := wire.Freeze{ID: 1, Into: 7, IntoEpoch: frozen.IntoEpoch, Epoch: d.Epoch}
 			c.change(d, &st, &f)
 			before := st
@@ -68,17 +68,17 @@ func TestFreezeAndThawAreDecidedByTheStateAlone(t *testing.T) {
 			if !reflect.DeepEqual(st, before) {
 				t.Fatalf("the state itself was changed: %+v", st)
 			}
-			if c.ok && (!reflect.DeepEqual(next.Freeze, frozen) || next.Stamp != 77) {
+			if c.ok && (!reflect.DeepEqual(next.Freeze, frozen) || next.Timestamp != 77) {
 				t.Fatalf("frozen as %+v", next)
 			}
 		})
 	}
-	st := engine.AppliedState{Index: 60, Stamp: 77, Freeze: frozen}
+	st := engine.AppliedState{Index: 60, Timestamp: 77, Freeze: frozen}
 	if _, err := DecideThaw(&st, &wire.Thaw{ID: 2}); err == nil {
 		t.Fatal("thawed for another merge")
 	}
 	next, err := DecideThaw(&st, &wire.Thaw{ID: 1})
-	if err != nil || next.Freeze != nil || next.Stamp != 77 || st.Freeze != frozen {
+	if err != nil || next.Freeze != nil || next.Timestamp != 77 || st.Freeze != frozen {
 		t.Fatalf("%+v, %v", next, err)
 	}
 	if _, err := DecideThaw(&next, &wire.Thaw{ID: 1}); err == nil {
@@ -120,7 +120,7 @@ func TestCommitAndAbortAreDecidedByTheLeftLogAlone(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			d, right := mergeDescs()
-			l := left{d: d, s: engine.AppliedState{Index: 90, Term: 6, Stamp: 100, Stats: engine.Stats{PutBytes: 5, PutOps: 3}}}
+			l := left{d: d, s: engine.AppliedState{Index: 90, Term: 6, Timestamp: 100, Stats: engine.Stats{PutBytes: 5, PutOps: 3}}}
 			cmd := wire.CommitMerge{ID: 1, Epoch: d.Epoch, Frozen: 50, Right: right}
 			c.change(&l, &cmd)
 			state := l.s
@@ -148,12 +148,12 @@ func TestCommitAndAbortAreDecidedByTheLeftLogAlone(t *testing.T) {
 				t.Fatalf("aborted to %s, %+v", aborted, st)
 			}
 			rst := engine.AppliedState{
-				Index: 55, Stamp: 200, Stats: engine.Stats{PutBytes: 7, PutOps: 2, DeleteOps: 1},
+				Index: 55, Timestamp: 200, Stats: engine.Stats{PutBytes: 7, PutOps: 2, DeleteOps: 1},
 				Merges: []engine.MergeRecord{{ID: 9, Shard: 12, Version: 6, Committed: true}}, MergesForgotten: 2,
 			}
 			merged := MergeStates(l.d, &l.s, &rst, &cmd)
 			want := l.s
-			want.Stamp, want.Stats = 200, engine.Stats{PutBytes: 12, PutOps: 5, DeleteOps: 1}
+			want.Timestamp, want.Stats = 200, engine.Stats{PutBytes: 12, PutOps: 5, DeleteOps: 1}
 			want.Merges = append(rst.Merges, engine.MergeRecord{ID: 1, Shard: 8, Version: 4, Committed: true})
 			want.MergesForgotten, want.EndSince = 2, right.Epoch.Version
 			if !reflect.DeepEqual(merged, want) {
@@ -289,9 +289,9 @@ func TestAFrozenShardRefusesOperationsAndUsesUpNothing(t *testing.T) {
 		batchOp(step(wire.OpPut, "d", "x")), op(wire.OpPut, "zzz", "outside"), ifVersion(op(wire.OpPut, "c", "n"), 5),
 	} {
 		e := s.next(1<<40, o, o)
-		for _, a := range s.apply([]raftpb.Entry{e}, false)[0] {
-			if a.Code != wire.Busy || a.Arg == 0 {
-				t.Fatalf("%s: %s", o.Code, a.Code)
+		for _, resp := range s.apply([]raftpb.Entry{e}, false)[0] {
+			if resp.Code != wire.Busy || resp.Arg == 0 {
+				t.Fatalf("%s: %s", o.Code, resp.Code)
 			}
 		}
 	}

@@ -18,7 +18,7 @@ func (r *run) modify(s *wire.Sub, cur current, version uint64) (why wire.Cause, 
 		expiry = s.Arg
 	case s.Arg != 0 && (!exists || s.Code == wire.OpPutFor || s.Code == wire.OpTouch):
 		// The entry's time is rounded down to a millisecond, and no row may end early.
-		expiry = r.now + (s.Arg+1)*(wire.StampSecond/1000)
+		expiry = r.now + (s.Arg+1)*(wire.TimestampSecond/1000)
 	}
 	switch {
 	case s.Code == wire.OpTouch && !exists:

@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-const second = wire.StampSecond
+const second = wire.TimestampSecond
 
 func numberStep(code wire.OpCode, key string, n int64) wire.Sub {
 	return step(code, key, string(wire.Number(n)))
@@ -133,7 +133,7 @@ func TestARowExpiresByTheLogAlone(t *testing.T) {
 	}
 }
 
-func TestAPreparedPartKeepsItsRowsAndItsResults(t *testing.T) {
+func TestAPreparedParticipantKeepsItsRowsAndItsResults(t *testing.T) {
 	s := newStore(t)
 	s.want(wire.OK, today, batchOp(withTTL(step(wire.OpPutFor, "c", "1"), 5), withTTL(step(wire.OpPutFor, "d", "1"), 5)))
 	prepared := s.want(wire.OK, today, prepareOp(1, wire.Session{}, step(wire.OpCheckPresent, "c", ""), step(wire.OpDelete, "e", ""),
@@ -143,7 +143,7 @@ func TestAPreparedPartKeepsItsRowsAndItsResults(t *testing.T) {
 	s.wantRow("c", "1 until 5")
 	s.want(wire.Busy, today+9*second, prepareOp(2, wire.Session{}, step(wire.OpCheckPresent, "c", "")))
 	s.want(wire.ConditionFailed, today+9*second, prepareOp(3, wire.Session{}, rangeStep("c", "d", 1, 2*today)))
-	s.want(wire.OK, today+9*second, tryOp(wire.OpResolve, 1, prepared.Arg))
+	s.want(wire.OK, today+9*second, attemptOp(wire.OpResolve, 1, prepared.Arg))
 	s.wantRow("d", "3 until 20")
 	s.want(wire.OK, today+9*second, expireOp("c"))
 	s.wantRow("c", "absent")
@@ -153,8 +153,8 @@ func TestWhatAnEntryCopiesIsBounded(t *testing.T) {
 	s := newStore(t)
 	s.want(wire.OK, today, op(wire.OpPut, "c", strings.Repeat("a", base.MaxValueSize)))
 	touch := withTTL(step(wire.OpTouch, "c", ""), 5)
-	a := s.want(wire.ConditionFailed, today, batchOp(touch, touch, touch, touch, touch))
-	if f := wire.FailureOf(a.Payload); f.Cause != wire.CauseBatchSize || f.Step != 3 {
+	resp := s.want(wire.ConditionFailed, today, batchOp(touch, touch, touch, touch, touch))
+	if f := wire.FailureOf(resp.Payload); f.Cause != wire.CauseBatchSize || f.Step != 3 {
 		t.Errorf("step %d: %s", f.Step, f.Cause)
 	}
 	two := batchOp(touch, touch)

@@ -14,8 +14,8 @@ func TestARaiseExpiresNoRow(t *testing.T) {
 	row.Arg = 200
 	s.want(wire.OK, 100, batchOp(row))
 	check := batchOp(step(wire.OpCheckPresent, "c", ""))
-	if a := s.apply([]raftpb.Entry{s.next(150, wire.RaiseOp(testShard, 900, 0), expireOp("c"), check)}, true)[0][2]; a.Code != wire.OK || a.Arg <= 900 {
-		t.Errorf("a condition on the row has the result %s at version %d", a.Code, a.Arg)
+	if resp := s.apply([]raftpb.Entry{s.next(150, wire.RaiseOp(testShard, 900, 0), expireOp("c"), check)}, true)[0][2]; resp.Code != wire.OK || resp.Arg <= 900 {
+		t.Errorf("a condition on the row has the result %s at version %d", resp.Code, resp.Arg)
 	}
 }
 
@@ -50,14 +50,14 @@ func TestAFixedVersionMayLieBelowTheTimestamp(t *testing.T) {
 func TestABatchRaisesTheTimestampOfAShardThatItOnlyReads(t *testing.T) {
 	s := newStore(t)
 	s.want(wire.OK, 100, prepareOp(1, wire.Session{}, step(wire.OpCheckAbsent, "c", "")))
-	s.want(wire.OK, 100, tryOp(wire.OpResolve, 1, 900))
+	s.want(wire.OK, 100, attemptOp(wire.OpResolve, 1, 900))
 	if got := s.want(wire.OK, 100, op(wire.OpPut, "c", "")).Arg; got <= 900 {
 		t.Errorf("a later write of the key has version %d", got)
 	}
 }
 
 // Rule N7. A cluster that was rebuilt changes its voters first, and logs its floor before that.
-func TestTheStampsThatARaiseSkipsAreKnown(t *testing.T) {
+func TestTheTimestampsThatARaiseSkipsAreKnown(t *testing.T) {
 	s := newStore(t)
 	s.want(wire.OK, 100, op(wire.OpPut, "c", ""))
 	at := s.m.Applied()
@@ -65,9 +65,9 @@ func TestTheStampsThatARaiseSkipsAreKnown(t *testing.T) {
 		entry(at.Index+1, at.Term+1, 0, wire.RaiseOp(testShard, 300, 0)),
 		entry(at.Index+2, at.Term+1, 500, wire.RaiseOp(testShard, 700, 0), op(wire.OpPut, "c", "")),
 	}, true)
-	for stamp, want := range map[uint64]bool{100: false, 200: true, 300: false, 400: true, 600: true, 701: false} {
-		if _, skipped := s.m.Skips().Find(stamp); skipped != want {
-			t.Errorf("%d was skipped: %t", stamp, skipped)
+	for timestamp, want := range map[uint64]bool{100: false, 200: true, 300: false, 400: true, 600: true, 701: false} {
+		if _, skipped := s.m.Skips().Find(timestamp); skipped != want {
+			t.Errorf("%d was skipped: %t", timestamp, skipped)
 		}
 	}
 }

@@ -57,13 +57,13 @@ func (g *generator) next() item {
 		m.desc, m.index, m.term = d, e.Index, e.Term
 		return item{entry: e, desc: d}
 	}
-	stamp := m.stamp + uint64(g.rng.IntN(20)) - min(m.stamp, 10) // behind or ahead
+	timestamp := m.timestamp + uint64(g.rng.IntN(20)) - min(m.timestamp, 10) // behind or ahead
 	ops := make([]wire.Op, 1+g.rng.IntN(6))
 	// Guesses about later operations come from the state before the entry, or from stamps to come.
 	for i := range ops {
-		ops[i] = g.op(max(m.stamp+1, stamp) + uint64(i))
+		ops[i] = g.op(max(m.timestamp+1, timestamp) + uint64(i))
 	}
-	e.Data = entry(e.Index, e.Term, stamp, ops...).Data
+	e.Data = entry(e.Index, e.Term, timestamp, ops...).Data
 	return item{entry: e, replies: m.apply(e)}
 }
 
@@ -158,7 +158,7 @@ func (g *generator) step(soon uint64) wire.Sub {
 // the machine but the decoders.
 type model struct {
 	desc                        *base.Descriptor
-	index, term, stamp          uint64
+	index, term, timestamp      uint64
 	putBytes, putOps, deleteOps uint64
 	data                        map[string]modelValue
 }
@@ -168,8 +168,8 @@ type modelValue struct {
 	value   string
 }
 
-func newModel(d *base.Descriptor, index, term, stamp uint64) *model {
-	return &model{desc: d, index: index, term: term, stamp: stamp, data: map[string]modelValue{}}
+func newModel(d *base.Descriptor, index, term, timestamp uint64) *model {
+	return &model{desc: d, index: index, term: term, timestamp: timestamp, data: map[string]modelValue{}}
 }
 
 // reply is an answer without its reason: texts are for people, the rest is the contract.
@@ -181,9 +181,9 @@ type reply struct {
 	payload string // "" for Invalid
 }
 
-func replyOf(a wire.Answer) reply {
-	r := reply{code: a.Code, req: a.Req, arg: a.Arg, version: a.Version, payload: string(a.Payload)}
-	if a.Code == wire.Invalid {
+func replyOf(resp wire.Response) reply {
+	r := reply{code: resp.Code, req: resp.Req, arg: resp.Arg, version: resp.Version, payload: string(resp.Payload)}
+	if resp.Code == wire.Invalid {
 		r.payload = ""
 	}
 	return r
@@ -205,9 +205,9 @@ func (m *model) apply(e raftpb.Entry) []reply {
 		if _, b, err = wire.DecodeOp(b, &op); err != nil {
 			panic(err)
 		}
-		m.stamp++
-		if h.Stamp > m.stamp {
-			m.stamp = h.Stamp
+		m.timestamp++
+		if h.Timestamp > m.timestamp {
+			m.timestamp = h.Timestamp
 		}
 		r := m.one(&op)
 		r.req, r.version = op.Req, m.desc.Epoch.Version
@@ -260,7 +260,7 @@ func (m *model) one(op *wire.Op) reply {
 		case wire.OpCheckValue:
 			ok = present && v.value == string(s.Value)
 		case wire.OpPut:
-			m.data[string(s.Key)] = modelValue{m.stamp, string(s.Value)}
+			m.data[string(s.Key)] = modelValue{m.timestamp, string(s.Value)}
 			m.putOps++
 			m.putBytes += uint64(len(s.Key) + len(s.Value))
 		case wire.OpDelete:
@@ -280,7 +280,7 @@ func (m *model) one(op *wire.Op) reply {
 			return reply{code: wire.ConditionFailed, arg: v.version, payload: failed}
 		}
 	}
-	return reply{code: wire.OK, arg: m.stamp}
+	return reply{code: wire.OK, arg: m.timestamp}
 }
 
 func (m *model) inside(key []byte) bool {
@@ -304,7 +304,7 @@ func decodeSteps(b []byte) []wire.Sub {
 func (m *model) dump() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "applied %d term %d stamp %d put %d/%d deletes %d\ndescriptor %s next %d\n",
-		m.index, m.term, m.stamp, m.putOps, m.putBytes, m.deleteOps, m.desc, m.desc.NextReplicaID)
+		m.index, m.term, m.timestamp, m.putOps, m.putBytes, m.deleteOps, m.desc, m.desc.NextReplicaID)
 	keys := make([]string, 0, len(m.data))
 	for k := range m.data {
 		keys = append(keys, k)
@@ -413,10 +413,10 @@ func (s *store) applyItems(items []item, sync bool) {
 	for i := range items {
 		ents[i] = items[i].entry
 	}
-	for i, answers := range s.apply(ents, sync) {
+	for i, responses := range s.apply(ents, sync) {
 		var got []reply
-		for _, a := range answers {
-			got = append(got, replyOf(a))
+		for _, resp := range responses {
+			got = append(got, replyOf(resp))
 		}
 		if !reflect.DeepEqual(got, items[i].replies) {
 			s.tb.Fatalf("entry %d: answers %+v, want %+v", ents[i].Index, got, items[i].replies)

@@ -38,7 +38,7 @@ func (r *run) recordEntry(b *engine.Batch, timeline uint64, e *raftpb.Entry, fro
 	for i := range events {
 		size += events[i].Size()
 	}
-	record := feed.Record{Timeline: timeline, From: from, To: r.m.state.Stamp, Start: d.Start, End: d.End}
+	record := feed.Record{Timeline: timeline, From: from, To: r.m.state.Timestamp, Start: d.Start, End: d.End}
 	r.recordBuf = record.AppendHead(r.recordBuf[:0], size)
 	b.RecordChanges(r.recordBuf)
 	for i := range events {
@@ -52,7 +52,7 @@ func (r *run) recordEntry(b *engine.Batch, timeline uint64, e *raftpb.Entry, fro
 
 // event returns the write as an archive needs it. An expiry is a plain deletion there.
 func (w *write) event() feed.Event {
-	e := feed.Event{Kind: feed.Delete, Key: w.key, Value: w.value, Version: w.stamp, Stamp: w.stamp}
+	e := feed.Event{Kind: feed.Delete, Key: w.key, Value: w.value, Version: w.timestamp, Timestamp: w.timestamp}
 	switch w.kind {
 	case writePut:
 		e.Kind, e.Expiry = feed.Put, w.expiry

@@ -19,14 +19,14 @@ func (r *run) replay(op *wire.Op) {
 		return
 	}
 	replay, _ := wire.DecodeReplay(op.Value) // validated
-	if len(r.m.parts.Locked()) > 0 {
+	if len(r.m.participants.Locked()) > 0 {
 		footprint := op.Footprint()
-		if holder := r.m.parts.Holder(&footprint); holder != nil {
-			r.answer(op, Locked(holder))
+		if holder := r.m.participants.Holder(&footprint); holder != nil {
+			r.respond(op, Locked(holder))
 			return
 		}
 	}
-	st.Atomic.ReplayEpoch, st.Stamp = op.Arg, max(st.Stamp, replay.Floor+1)
+	st.Atomic.ReplayEpoch, st.Timestamp = op.Arg, max(st.Timestamp, replay.Floor+1)
 	switch replay.Action {
 	case wire.SetClosed:
 		st.Atomic.Closed = engine.ClosedSpan{Epoch: op.Arg, Start: string(replay.Keys.Start), End: string(replay.Keys.End)}
@@ -37,11 +37,11 @@ func (r *run) replay(op *wire.Op) {
 	}
 	for _, step := range wire.Steps(replay.Steps) {
 		if step, ok := step.Within(d.Start, d.End); ok {
-			r.write(&step, st.Stamp)
+			r.write(&step, st.Timestamp)
 		}
 	}
 	if r.sink != nil {
-		r.answer(op, wire.Answer{Code: wire.OK, Arg: st.Stamp, Payload: bytes.Clone(d.End)})
+		r.respond(op, wire.Response{Code: wire.OK, Arg: st.Timestamp, Payload: bytes.Clone(d.End)})
 	}
 }
 

@@ -19,13 +19,13 @@ func replayOp(epoch uint64, r wire.Replay, steps ...wire.Sub) wire.Op {
 // Rule H8.
 func TestAShardRejectsTheReplayOfAnEarlierEpoch(t *testing.T) {
 	s := newStore(t)
-	a := s.want(wire.OK, 10, replayOp(2, wire.Replay{Floor: 500}, step(wire.OpPut, "c", "new"), step(wire.OpPut, "x", "beyond the shard")))
-	if a.Arg != 501 || string(a.Payload) != string(testDescriptor().End) || strings.Contains(s.dump(), "beyond") {
-		t.Errorf("version %d, end %q, rows %s", a.Arg, a.Payload, s.dump())
+	resp := s.want(wire.OK, 10, replayOp(2, wire.Replay{Floor: 500}, step(wire.OpPut, "c", "new"), step(wire.OpPut, "x", "beyond the shard")))
+	if resp.Arg != 501 || string(resp.Payload) != string(testDescriptor().End) || strings.Contains(s.dump(), "beyond") {
+		t.Errorf("version %d, end %q, rows %s", resp.Arg, resp.Payload, s.dump())
 	}
 	s.crash(0, 1)
-	if a := s.want(wire.ConditionFailed, 11, replayOp(1, wire.Replay{}, step(wire.OpPut, "c", "old"))); a.Arg != 2 {
-		t.Errorf("the rejection names the epoch %d", a.Arg)
+	if resp := s.want(wire.ConditionFailed, 11, replayOp(1, wire.Replay{}, step(wire.OpPut, "c", "old"))); resp.Arg != 2 {
+		t.Errorf("the rejection names the epoch %d", resp.Arg)
 	}
 	s.wantRow("c", "new")
 }
@@ -65,8 +65,8 @@ func TestAShardRejectsAFencedBatchWithALowerToken(t *testing.T) {
 	s.want(wire.OK, 11, fenced(2, step(wire.OpPut, "c", "second")))
 	s.want(wire.OK, 12, fenced(3))
 	s.crash(0, 1)
-	if a := s.want(wire.ConditionFailed, 13, fenced(2, step(wire.OpDelete, "c", ""))); a.Arg != 3 {
-		t.Errorf("the rejection names the token %d", a.Arg)
+	if resp := s.want(wire.ConditionFailed, 13, fenced(2, step(wire.OpDelete, "c", ""))); resp.Arg != 3 {
+		t.Errorf("the rejection names the token %d", resp.Arg)
 	}
 	s.want(wire.Invalid, 14, fenced(3, step(wire.OpCheckAbsent, "d", "")))
 	s.wantRow("c", "second")

@@ -44,19 +44,19 @@ func (r *run) refuseRepeat(op *wire.Op, s wire.Session) (refused bool, err error
 	case err != nil:
 		return false, err
 	case data == nil:
-		head := r.m.parts.headOf(s)
-		if head != nil {
-			r.answer(op, Locked(head)) // A4
+		primary := r.m.participants.primaryOf(s)
+		if primary != nil {
+			r.respond(op, Locked(primary)) // A4
 		}
-		return head != nil, nil
+		return primary != nil, nil
 	case len(data) < requestFixedSize:
 		return false, fmt.Errorf("a request record has only %d bytes: %w", len(data), base.ErrCorrupt)
 	}
-	a := wire.Answer{Code: wire.Code(data[0]), Flags: wire.FlagRecorded, Arg: binary.BigEndian.Uint64(data[1:])}
+	resp := wire.Response{Code: wire.Code(data[0]), Flags: wire.FlagRecorded, Arg: binary.BigEndian.Uint64(data[1:])}
 	if len(data) > requestFixedSize {
-		a.Payload = bytes.Clone(data[requestFixedSize:])
+		resp.Payload = bytes.Clone(data[requestFixedSize:])
 	}
-	r.answer(op, a)
+	r.respond(op, resp)
 	return true, nil
 }
 
@@ -75,10 +75,10 @@ func (r *run) findRequest(anchor []byte, id wire.RequestID) (data []byte, err er
 }
 
 // recordRequest keeps the response to a write with a request id.
-func (r *run) recordRequest(anchor []byte, s wire.Session, a wire.Answer) {
+func (r *run) recordRequest(anchor []byte, s wire.Session, resp wire.Response) {
 	q, g := &r.requests, currentGeneration(&r.m.state.Atomic)
-	data := append(make([]byte, 0, requestFixedSize+len(a.Payload)), byte(a.Code))
-	data = append(binary.BigEndian.AppendUint64(data, a.Arg), a.Payload...)
+	data := append(make([]byte, 0, requestFixedSize+len(resp.Payload)), byte(resp.Code))
+	data = append(binary.BigEndian.AppendUint64(data, resp.Arg), resp.Payload...)
 	if q.index == nil {
 		q.index = make(map[wire.RequestID]int)
 	}

@@ -34,7 +34,7 @@ func rotateOp(rotations uint64) wire.Op {
 // records returns the stored sessions, participants and request records, with their keys.
 func (s *store) records() (out [][]byte) {
 	s.tb.Helper()
-	view, err := s.engine.OpenView(testShard)
+	view, err := s.engine.OpenShardView(testShard)
 	if err != nil {
 		s.tb.Fatal(err)
 	}
@@ -48,9 +48,9 @@ func (s *store) records() (out [][]byte) {
 func TestOnlyTwoRotationsRemoveARequestRecord(t *testing.T) {
 	s := newStore(t)
 	put, slot := withRequestID(op(wire.OpPut, "c", "v"), 0), inSession(op(wire.OpPut, "d", "v"), 1, 1, today)
-	repeat := func(after string, stamp uint64, o wire.Op) {
+	repeat := func(after string, timestamp uint64, o wire.Op) {
 		t.Helper()
-		if a := s.want(wire.OK, stamp, o); a.Flags != wire.FlagRecorded {
+		if resp := s.want(wire.OK, timestamp, o); resp.Flags != wire.FlagRecorded {
 			t.Fatalf("the write has happened again after %s", after)
 		}
 	}
@@ -80,9 +80,9 @@ func TestAPreparedBatchKeepsRepeatsOfItsRequestOut(t *testing.T) {
 	repeat := withRequestID(batchOp(step(wire.OpPut, "b", "v")), 1) // it meets no lock
 	s.want(wire.OK, today, prepareOp(1, requestSession(1), add))
 	s.want(wire.Busy, today, repeat)
-	s.want(wire.OK, today, tryOp(wire.OpResolve, 1, today+5))
-	if a := s.want(wire.OK, today, repeat); a.Arg != today+5 || a.Flags != wire.FlagRecorded {
-		t.Errorf("the repeat got %+v", a)
+	s.want(wire.OK, today, attemptOp(wire.OpResolve, 1, today+5))
+	if resp := s.want(wire.OK, today, repeat); resp.Arg != today+5 || resp.Flags != wire.FlagRecorded {
+		t.Errorf("the repeat got %+v", resp)
 	}
 }
 
@@ -95,8 +95,8 @@ func TestAnEntryRecordsABoundedAmountOfReturnedValues(t *testing.T) {
 		ops[n].Flags |= wire.FlagReturnValue
 	}
 	e := s.next(today, ops...)
-	answers := s.apply([]raftpb.Entry{e}, false)[0]
-	if last := answers[len(ops)-2:]; last[0].Code != wire.ConditionFailed || last[1].Code != wire.Busy || !wire.EntryCopiesRows(e.Data) {
+	responses := s.apply([]raftpb.Entry{e}, false)[0]
+	if last := responses[len(ops)-2:]; last[0].Code != wire.ConditionFailed || last[1].Code != wire.Busy || !wire.EntryCopiesRows(e.Data) {
 		t.Errorf("the last operations got %s and %s; the entry is applied alone: %t", last[0].Code, last[1].Code, wire.EntryCopiesRows(e.Data))
 	}
 }
@@ -113,7 +113,7 @@ func TestCutsDoNotShowInRequestRecords(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	single, grouped := newStore(t), newStore(t)
 	var ents []raftpb.Entry
-	var want, got [][]wire.Answer
+	var want, got [][]wire.Response
 	for range 400 {
 		n := rng.IntN(12)
 		o := withRequestID(ifVersion(op(wire.OpPut, fmt.Sprint("c", n), "v"), 0), n)

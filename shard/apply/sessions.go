@@ -19,10 +19,10 @@ import (
 
 // The limits are part of the log's format: replicas with other ones would differ.
 const (
-	sessionAge   = 3600 * wire.StampSecond // for which a record is kept at least, unless there are too many
-	sessionAhead = 60 * wire.StampSecond   // by which a session may be born after the shard's stamp
-	maxSessions  = 32 << 10                // records of a shard; then the older half goes
-	maxCopies    = 2 * maxSessions         // records that one split writes
+	sessionAge   = 3600 * wire.TimestampSecond // for which a record is kept at least, unless there are too many
+	sessionAhead = 60 * wire.TimestampSecond   // by which a session may be born after the shard's stamp
+	maxSessions  = 32 << 10                    // records of a shard; then the older half goes
+	maxCopies    = 2 * maxSessions             // records that one split writes
 )
 
 // result is the outcome of a write: OK or ConditionFailed.
@@ -32,14 +32,14 @@ type result struct {
 	version uint64
 }
 
-func (res result) answer() wire.Answer {
-	a := wire.Answer{Code: res.code, Arg: res.version}
+func (res result) response() wire.Response {
+	resp := wire.Response{Code: res.code, Arg: res.version}
 	if res.code == wire.ConditionFailed {
-		a.Payload = wire.Failure{Cause: wire.Cause(res.detail >> 32), Step: uint32(res.detail)}.Encode()
+		resp.Payload = wire.Failure{Cause: wire.Cause(res.detail >> 32), Step: uint32(res.detail)}.Encode()
 	} else if res.detail != 0 {
-		a.Payload = wire.Number(int64(res.detail))
+		resp.Payload = wire.Number(int64(res.detail))
 	}
-	return a
+	return resp
 }
 
 // slot records the last write of a session slot; sequence 0 means that there was none.
@@ -130,7 +130,7 @@ func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) 
 		return r.refuseRepeat(op, s)
 	}
 	st := &r.m.state
-	if st.Atomic.Sessions >= maxSessions || st.Stamp > st.Atomic.SessionFloor+2*sessionAge {
+	if st.Atomic.Sessions >= maxSessions || st.Timestamp > st.Atomic.SessionFloor+2*sessionAge {
 		if err := r.expireSessions(); err != nil {
 			return false, err
 		}
@@ -140,45 +140,45 @@ func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) 
 	case err != nil:
 		return false, err
 	case s.Sequence == rec.sequence:
-		a := rec.answer()
-		a.Flags = wire.FlagRecorded
-		r.answer(op, a)
+		resp := rec.response()
+		resp.Flags = wire.FlagRecorded
+		r.respond(op, resp)
 	case s.Sequence < rec.sequence:
-		r.answer(op, wire.Answer{Code: wire.Ambiguous, Flags: wire.FlagRecorded, Payload: []byte("the write's session has " +
+		r.respond(op, wire.Response{Code: wire.Ambiguous, Flags: wire.FlagRecorded, Payload: []byte("the write's session has " +
 			"already been used for a later write")})
-	case s.Born <= st.Atomic.SessionFloor || s.Born > st.Stamp+sessionAhead:
-		r.answer(op, wire.Answer{Code: wire.Expired, Arg: max(st.Stamp, st.Atomic.SessionFloor+1)})
+	case s.Born <= st.Atomic.SessionFloor || s.Born > st.Timestamp+sessionAhead:
+		r.respond(op, wire.Response{Code: wire.Expired, Arg: max(st.Timestamp, st.Atomic.SessionFloor+1)})
 	default:
-		head := r.m.parts.headOf(s)
-		if head == nil {
+		primary := r.m.participants.primaryOf(s)
+		if primary == nil {
 			return false, nil
 		}
-		r.answer(op, Locked(head)) // an earlier copy is not decided yet (A4)
+		r.respond(op, Locked(primary)) // an earlier copy is not decided yet (A4)
 	}
 	return true, nil
 }
 
 // ok is decided for a write that has succeeded at the shard's stamp.
-func (r *run) ok(op *wire.Op) { r.decided(op, result{code: wire.OK, version: r.m.state.Stamp}) }
+func (r *run) ok(op *wire.Op) { r.decided(op, result{code: wire.OK, version: r.m.state.Timestamp}) }
 
 // failed is decided for a write of which a step has failed on the row cur.
 func (r *run) failed(op *wire.Op, f wire.Failure, cur current) {
 	if op.Flags&wire.FlagReturnValue != 0 && len(cur.value) > 0 && len(cur.value) <= wire.MaxReturnedValue {
 		f.Value = cur.value
 	}
-	answer := func() wire.Answer {
-		return wire.Answer{Code: wire.ConditionFailed, Arg: cur.version, Payload: f.Encode()}
+	respond := func() wire.Response {
+		return wire.Response{Code: wire.ConditionFailed, Arg: cur.version, Payload: f.Encode()}
 	}
 	switch {
 	case !op.HasSession():
 	case op.Session.IsRequest():
-		r.recordRequest(op.Key, op.Session, answer())
+		r.recordRequest(op.Key, op.Session, respond())
 		r.copied += len(f.Value)
 	default:
 		r.record(op.Session, result{code: wire.ConditionFailed, detail: uint64(f.Cause)<<32 | uint64(f.Step), version: cur.version})
 	}
 	if r.sink != nil {
-		r.answer(op, answer())
+		r.respond(op, respond())
 	}
 }
 
@@ -187,12 +187,12 @@ func (r *run) decided(op *wire.Op, res result) {
 	switch {
 	case !op.HasSession():
 	case op.Session.IsRequest():
-		r.recordRequest(op.Key, op.Session, res.answer())
+		r.recordRequest(op.Key, op.Session, res.response())
 	default:
 		r.record(op.Session, res)
 	}
 	if r.sink != nil {
-		r.answer(op, res.answer())
+		r.respond(op, res.response())
 	}
 }
 
@@ -228,7 +228,7 @@ func (r *run) expireSessions() error {
 	for i := range r.sessions {
 		born[i] = r.sessions[i].born
 	}
-	floor := max(st.Atomic.SessionFloor, max(st.Stamp, sessionAge)-sessionAge, floorFor(born, maxSessions/2))
+	floor := max(st.Atomic.SessionFloor, max(st.Timestamp, sessionAge)-sessionAge, floorFor(born, maxSessions/2))
 	st.Atomic.SessionFloor, st.Atomic.Sessions = floor, 0
 	for i := range r.sessions {
 		if s := &r.sessions[i]; s.born > floor {

@@ -16,10 +16,10 @@ type Skips struct{ ranges []skip }
 type skip struct{ after, before uint64 }
 
 // Find reports whether a stamp was skipped, and returns the last stamp below it that the shard has had.
-func (s *Skips) Find(stamp uint64) (below uint64, skipped bool) {
+func (s *Skips) Find(timestamp uint64) (below uint64, skipped bool) {
 	if s != nil {
 		for _, r := range s.ranges {
-			if r.after < stamp && stamp < r.before {
+			if r.after < timestamp && timestamp < r.before {
 				return r.after, true
 			}
 		}
@@ -36,7 +36,7 @@ func (m *Machine) noteSkip(next uint64) {
 	if m.skips != nil {
 		known = m.skips.ranges
 	}
-	if len(known) < maxSkips && next > m.state.Stamp+1 {
-		m.skips = &Skips{append(slices.Clip(known), skip{m.state.Stamp, next})}
+	if len(known) < maxSkips && next > m.state.Timestamp+1 {
+		m.skips = &Skips{append(slices.Clip(known), skip{m.state.Timestamp, next})}
 	}
 }

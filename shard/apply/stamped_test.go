@@ -27,8 +27,8 @@ func TestAPreparedStampedPutLocksOnlyTheKeysThatItCanGet(t *testing.T) {
 	s.want(wire.OK, today, op(wire.OpDeleteRange, "c/", keyAt(today-1)))
 	s.want(wire.Busy, today, op(wire.OpDelete, keyAt(today+500), ""))
 	s.want(wire.Busy, today, batchOp(rangeStep("c/", "c0", 1, today+500)))
-	for try := 1; try <= 2; try++ { // with one version
-		s.want(wire.OK, today, tryOp(wire.OpResolve, try, today+500))
+	for attempt := 1; attempt <= 2; attempt++ { // with one version
+		s.want(wire.OK, today, attemptOp(wire.OpResolve, attempt, today+500))
 	}
 	s.want(wire.OK, today, batchOp(rangeStep("c/", "c0", 3, today+500), checkVersion(keyAt(today+500), today+500)))
 }
@@ -37,7 +37,7 @@ func TestStampedPutsAreGolden(t *testing.T) {
 	var file golden.File
 	s := newStore(t)
 	steps := []wire.Sub{stampedStep(wire.OpStampUntil, 0, 0), stampedStep(wire.OpStampUntil, 8, 2*today), stampedStep(wire.OpStampFor, 16, 1000)}
-	for i, o := range []wire.Op{batchOp(steps...), prepareOp(1, wire.Session{}, steps...), tryOp(wire.OpResolve, 1, today+500)} {
+	for i, o := range []wire.Op{batchOp(steps...), prepareOp(1, wire.Session{}, steps...), attemptOp(wire.OpResolve, 1, today+500)} {
 		e := s.next(today, o)
 		s.apply([]raftpb.Entry{e}, true)
 		file.Add(fmt.Sprint("entry ", i), e.Data)

@@ -98,15 +98,15 @@ func (s *store) commit(b *engine.Batch, sync bool) {
 }
 
 // apply applies the entries in one call, commits, and returns the answers by entry.
-func (s *store) apply(ents []raftpb.Entry, sync bool) [][]wire.Answer {
+func (s *store) apply(ents []raftpb.Entry, sync bool) [][]wire.Response {
 	s.tb.Helper()
-	out := make([][]wire.Answer, len(ents))
+	out := make([][]wire.Response, len(ents))
 	b := s.engine.NewBatch()
-	err := s.m.Apply(b, ents, func(ent, op int, req uint64, a wire.Answer) {
-		if op != len(out[ent]) || req != a.Req {
-			s.tb.Errorf("answer %d of entry %d comes as number %d (request %d, %d)", op, ent, len(out[ent]), req, a.Req)
+	err := s.m.Apply(b, ents, func(ent, op int, req uint64, resp wire.Response) {
+		if op != len(out[ent]) || req != resp.Req {
+			s.tb.Errorf("answer %d of entry %d comes as number %d (request %d, %d)", op, ent, len(out[ent]), req, resp.Req)
 		}
-		out[ent] = append(out[ent], a)
+		out[ent] = append(out[ent], resp)
 	})
 	if err != nil {
 		s.tb.Fatal(err)
@@ -125,7 +125,7 @@ func (s *store) dump() string {
 	a, d := rs[0].Applied, rs[0].Desc
 	var b strings.Builder
 	fmt.Fprintf(&b, "applied %d term %d stamp %d put %d/%d deletes %d\ndescriptor %s next %d\n",
-		a.Index, a.Term, a.Stamp, a.Stats.PutOps, a.Stats.PutBytes, a.Stats.DeleteOps, d, d.NextReplicaID)
+		a.Index, a.Term, a.Timestamp, a.Stats.PutOps, a.Stats.PutBytes, a.Stats.DeleteOps, d, d.NextReplicaID)
 	it, err := s.engine.NewIter(base.UserStart(), base.SystemEnd(), false)
 	if err != nil {
 		s.tb.Fatal(err)
@@ -142,13 +142,13 @@ func (s *store) dump() string {
 }
 
 // next returns the entry after the applied one with these operations.
-func (s *store) next(stamp uint64, ops ...wire.Op) raftpb.Entry {
+func (s *store) next(timestamp uint64, ops ...wire.Op) raftpb.Entry {
 	at := s.m.Applied()
-	return entry(at.Index+1, max(at.Term, engine.InitialTerm), stamp, ops...)
+	return entry(at.Index+1, max(at.Term, engine.InitialTerm), timestamp, ops...)
 }
 
-func entry(index, term, stamp uint64, ops ...wire.Op) raftpb.Entry {
-	h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(ops)), Proposal: index, Stamp: stamp}
+func entry(index, term, timestamp uint64, ops ...wire.Op) raftpb.Entry {
+	h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(ops)), Proposal: index, Timestamp: timestamp}
 	data := h.Append(nil)
 	for i := range ops {
 		data = ops[i].Append(data)

@@ -159,7 +159,7 @@ func (l *Log) leavesOutLocked(events []feed.Event) bool {
 	low, high := versionsOf(events)
 	l.mu.leftOut, l.mu.high = true, max(l.mu.high, high)
 	if slices.ContainsFunc(events, func(e feed.Event) bool { return e.Kind != feed.Put }) {
-		l.mu.removed.add(removalOf(keyspaceRows.Start, keyspaceRows.End, events[len(events)-1].Stamp))
+		l.mu.removed.add(removalOf(keyspaceRows.Start, keyspaceRows.End, events[len(events)-1].Timestamp))
 	}
 	l.addSkipLocked(skip{Span: keyspaceRows, low: low, cause: wire.LossSilence}, low)
 	return true
@@ -208,26 +208,26 @@ func (l *Log) Append(shard *base.Descriptor, events []feed.Event) (grown []*Hist
 
 // Skip records that a span has reached a stamp by changes that were not appended, and wakes its followers. The changes have at least
 // the version low, which is 0 if that is unknown. cause is what a reader is told who needs them.
-func (l *Log) Skip(span wire.Span, low, stamp uint64, cause wire.Loss) {
+func (l *Log) Skip(span wire.Span, low, timestamp uint64, cause wire.Loss) {
 	l.mu.Lock()
 	defer l.unlock()
 	l.followed.Load().each(span.Start, span.End, func(h *History) bool {
-		h.raiseLocked(string(span.Start), string(span.End), stamp)
+		h.raiseLocked(string(span.Start), string(span.End), timestamp)
 		h.wakeLocked()
 		return true
 	})
 	if string(span.Start) >= string(base.UserEnd()) {
 		return
 	}
-	l.mu.high = max(l.mu.high, stamp)
-	l.mu.removed.add(removalOf(span.Start, span.End, stamp))
+	l.mu.high = max(l.mu.high, timestamp)
+	l.mu.removed.add(removalOf(span.Start, span.End, timestamp))
 	switch cause {
 	case wire.LossRestart:
-		l.mu.started.add(removalOf(span.Start, span.End, stamp))
+		l.mu.started.add(removalOf(span.Start, span.End, timestamp))
 	case wire.LossMoved:
-		l.mu.arrived.add(removalOf(span.Start, span.End, stamp))
+		l.mu.arrived.add(removalOf(span.Start, span.End, timestamp))
 	}
-	from := stamp
+	from := timestamp
 	if low != 0 {
 		from = low
 	}
@@ -245,8 +245,8 @@ func (l *Log) unlock() {
 	for len(l.mu.segments) > 0 && (l.mu.closed || u.WindowBytes+l.mu.sharedBytes > windowLimit) {
 		l.retireLocked()
 	}
-	if l.mu.isSweepDue {
-		l.sweepBasesLocked(nil)
+	if l.mu.mayHaveOldBases {
+		l.dropOldBasesLocked(nil)
 	}
 	for l.mu.closed && l.dropReadersLocked() {
 	}

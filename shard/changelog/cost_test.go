@@ -54,7 +54,7 @@ func TestTheHistoryStaysWithinItsMemory(t *testing.T) {
 					shard, before, most := allKeys(), liveHeap(), int64(0)
 					for version := uint64(1); version <= 60_000; version++ {
 						e := change(version)
-						e.Version, e.Stamp = version, version
+						e.Version, e.Timestamp = version, version
 						add(s.Log, shard, e)
 						c.each(s, version)
 						if version%20_000 != 0 {
@@ -82,10 +82,10 @@ func TestTheHistoryStaysWithinItsMemory(t *testing.T) {
 func TestRemovedAndAgeAllocateNothingAndReadNoChanges(t *testing.T) {
 	withStore(t, 64<<20, func(s *testStore) {
 		shard, long := allKeys(), fmt.Sprintf("%100s", "")
-		for stamp := uint64(1); stamp <= 20_000; stamp++ {
-			add(s.Log, shard, feed.Event{Kind: feed.Delete, Key: userKey("%06d%s", stamp, long), Version: stamp, Stamp: stamp})
+		for timestamp := uint64(1); timestamp <= 20_000; timestamp++ {
+			add(s.Log, shard, feed.Event{Kind: feed.Delete, Key: userKey("%06d%s", timestamp, long), Version: timestamp, Timestamp: timestamp})
 		}
-		inFlight := []feed.Event{{Kind: feed.Delete, Key: userKey("z"), Version: 20_001, Stamp: 20_001}}
+		inFlight := []feed.Event{{Kind: feed.Delete, Key: userKey("z"), Version: 20_001, Timestamp: 20_001}}
 		s.Announce(shard, inFlight)
 		defer s.Append(shard, inFlight)
 		time.Sleep(time.Second)
@@ -109,18 +109,18 @@ func TestACopyOfTheRemovalsNeverChangesAndMissesNothing(t *testing.T) {
 	everything := wire.Span{Start: base.UserStart(), End: base.UserEnd()}
 	var copies []removals
 	var all []feed.Event
-	for stamp := uint64(1); len(copies) < 200; {
+	for timestamp := uint64(1); len(copies) < 200; {
 		var events []feed.Event
 		for range []int{1, 3, 300}[rnd.IntN(3)] {
-			events = append(events, feed.Event{Kind: feed.Delete, Key: userKey("%x", rnd.Uint32()), Stamp: stamp})
+			events = append(events, feed.Event{Kind: feed.Delete, Key: userKey("%x", rnd.Uint32()), Timestamp: timestamp})
 		}
 		r.add(removalsIn(events)...)
-		copies, all, stamp = append(copies, r), append(all, events...), stamp+1
+		copies, all, timestamp = append(copies, r), append(all, events...), timestamp+1
 	}
 	for _, e := range all {
-		c := &copies[e.Stamp-1]
-		if own, last := c.highest(wire.SpanOf(e.Key)), r.highest(wire.SpanOf(e.Key)); own != e.Stamp || last < own || c.highest(everything) != own {
-			t.Fatalf("%q was removed at %d, but its copy says %d, and the last one %d", e.Key, e.Stamp, own, last)
+		c := &copies[e.Timestamp-1]
+		if own, last := c.highest(wire.SpanOf(e.Key)), r.highest(wire.SpanOf(e.Key)); own != e.Timestamp || last < own || c.highest(everything) != own {
+			t.Fatalf("%q was removed at %d, but its copy says %d, and the last one %d", e.Key, e.Timestamp, own, last)
 		}
 	}
 }

@@ -76,19 +76,19 @@ type History struct {
 // Chunk holds the changes of complete operations on one shard. It is immutable.
 type Chunk struct {
 	Start, End string // the keys that the shard and the history have in common
-	Stamp      uint64 // of the last change
+	Timestamp  uint64 // of the last change
 	Events     []byte // range deletions may reach beyond the history
 	Count      uint32 // of the events
 
-	ranges                 bool // it has a range deletion
-	firstStamp, minVersion uint64
-	history                *History
-	batch                  *batch
+	ranges                     bool // it has a range deletion
+	firstTimestamp, minVersion uint64
+	history                    *History
+	batch                      *batch
 }
 
 // Follows reports whether Events is just what a reader lacks who has all keys of the chunk at one position.
 func (c *Chunk) Follows(p feed.Position) bool {
-	return !c.ranges && c.firstStamp > p.Stamp && c.minVersion > p.Mark
+	return !c.ranges && c.firstTimestamp > p.Timestamp && c.minVersion > p.Mark
 }
 
 func (h *History) size() int64 { return int64(historyOverhead + len(h.start) + len(h.end)) }
@@ -123,10 +123,10 @@ func (l *Log) Open(span wire.Span, present func() feed.Map[uint64]) *History {
 		return h
 	}
 	defer close(h.begun)
-	stamps := present()
+	timestamps := present()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, p := range stamps {
+	for _, p := range timestamps {
 		h.raiseLocked(p.Start, p.End, p.Value)
 	}
 	return h
@@ -198,7 +198,7 @@ func (l *Log) dropFollowedLocked() bool {
 		b := oldest.Value.(*batch)
 		for _, c := range b.chunks {
 			if h := c.history; !h.dropped {
-				h.raiseLocked(c.Start, c.End, c.Stamp)
+				h.raiseLocked(c.Start, c.End, c.Timestamp)
 				h.chunks[0] = nil
 				h.chunks, h.first = h.chunks[1:], h.first+1
 			}
@@ -228,8 +228,8 @@ func (l *Log) releaseBatchLocked(b *batch) {
 	}
 }
 
-func (h *History) raiseLocked(start, end string, stamp uint64) {
-	h.floor.Update(start, end, func(old uint64) uint64 { return max(old, stamp) })
+func (h *History) raiseLocked(start, end string, timestamp uint64) {
+	h.floor.Update(start, end, func(old uint64) uint64 { return max(old, timestamp) })
 }
 
 // encode returns a batch of the events that the histories have, or nil. encoded says for each event where it is in the batch.
@@ -281,11 +281,11 @@ func (x *index) encode(shard *base.Descriptor, events []feed.Event) (b *batch, e
 
 // fill adds a chunk with the first of some events, and returns how many it has taken.
 func (b *batch) fill(c *Chunk, events []feed.Event, encoded []extent, places []int) (n int) {
-	c.firstStamp, c.minVersion = events[places[0]].Stamp, wire.NoChange
+	c.firstTimestamp, c.minVersion = events[places[0]].Timestamp, wire.NoChange
 	size := 0
-	for ; n < len(places) && (size < chunkBytes || events[places[n]].Stamp == c.Stamp); n++ {
+	for ; n < len(places) && (size < chunkBytes || events[places[n]].Timestamp == c.Timestamp); n++ {
 		e := &events[places[n]]
-		c.Stamp, c.Count, c.ranges, c.minVersion = e.Stamp, c.Count+1, c.ranges || e.IsRange(), min(c.minVersion, e.Version)
+		c.Timestamp, c.Count, c.ranges, c.minVersion = e.Timestamp, c.Count+1, c.ranges || e.IsRange(), min(c.minVersion, e.Version)
 		size += encoded[places[n]].size()
 	}
 	from, to := encoded[places[0]].start, encoded[places[n-1]].end

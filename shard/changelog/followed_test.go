@@ -33,7 +33,7 @@ func TestAHistoryHasExactlyItsChangesAboveItsFloor(t *testing.T) {
 		}
 		var events []feed.Event
 		for i, s := range changed {
-			e := feed.Event{Kind: feed.DeleteRange, Key: s.Start, Value: s.End, Stamp: uint64(i + 1)}
+			e := feed.Event{Kind: feed.DeleteRange, Key: s.Start, Value: s.End, Timestamp: uint64(i + 1)}
 			if i%2 == 0 {
 				e.Kind, e.Value, changed[i] = feed.Put, make([]byte, 400), wire.SpanOf(s.Start)
 			}
@@ -48,7 +48,7 @@ func TestAHistoryHasExactlyItsChangesAboveItsFloor(t *testing.T) {
 			excerpt := l.Open(s, noReplicas).Read([]uint64{0})
 			for _, c := range excerpt.Chunks {
 				var e feed.Event
-				for rest := c.Events; len(rest) > 0; got = append(got, e.Stamp) {
+				for rest := c.Events; len(rest) > 0; got = append(got, e.Timestamp) {
 					rest, _ = e.Decode(rest)
 				}
 			}

@@ -85,7 +85,7 @@ func (l *Log) dropReadersLocked() bool {
 			}
 		}
 	}
-	l.sweepBasesLocked(nil)
+	l.dropOldBasesLocked(nil)
 	return true
 }
 
@@ -145,7 +145,7 @@ func (l *Log) endIdleLocked() {
 	for _, b := range l.mu.bases {
 		if b.isKeptForUnnamed() && b.until <= now {
 			l.endBaseLocked(b, wire.LossDiskLimit)
-			l.mu.freeingUntil, l.mu.isSweepDue = now+tick, true
+			l.mu.freeingUntil, l.mu.mayHaveOldBases = now+tick, true
 		}
 	}
 }
@@ -174,5 +174,5 @@ func (l *Log) ageReadersLocked(files uint64, diskLow bool) {
 			l.removeReaderLocked(r)
 		}
 	}
-	l.sweepBasesLocked(nil)
+	l.dropOldBasesLocked(nil)
 }

@@ -47,8 +47,8 @@ type readers struct {
 	unused    []*engine.Pin // for unlock to release
 	files     uint64        // the last Engine.KeptBytes
 
-	isSweepDue   bool          // a base behind the window may have lost its last reader; unlock sweeps
-	freeingUntil time.Duration // until when the engine may be deleting the files of idle readers
+	mayHaveOldBases bool          // a base behind the window may have lost its last reader; unlock sweeps
+	freeingUntil    time.Duration // until when the engine may be deleting the files of idle readers
 
 	named     map[uint64]*reader // by wire.Renewal.Reader
 	byRenewal list.List          // of *reader; the one that was renewed longest ago first
@@ -301,12 +301,12 @@ func (l *Log) departedLocked(span wire.Span, version uint64) (_ departure, ok bo
 }
 
 // firstPartLocked returns the first keys of a span, in the direction of a page, that have all arrived and departed together. If other
-// keys follow, cut is where the page ends; see Rows.Cut.
+// keys follow, cut is where the page ends; see Rows.StoppedAt.
 //
 // The keys of one shard may have had different fates. Suppose that [a, m) was on n1 and [m, z) on n2 when a reader began. For their merge,
 // [m, z) has moved to n1. Now only n1 has the old rows of the first part, and only n2 those of the second. No node can serve a page that
 // has both.
-func (l *Log) firstPartLocked(span wire.Span, version uint64, reverse bool) (part wire.Span, cut []byte) {
+func (l *Log) firstPartLocked(span wire.Span, version uint64, reverse bool) (part wire.Span, stop []byte) {
 	endAt := func(bound []byte) {
 		if !span.Contains(bound) || bytes.Equal(bound, span.Start) {
 			return
@@ -314,9 +314,9 @@ func (l *Log) firstPartLocked(span wire.Span, version uint64, reverse bool) (par
 		switch last := lastKeyBelow(bound); {
 		case !span.Contains(last):
 		case reverse:
-			span.Start, cut = bound, last
+			span.Start, stop = bound, last
 		default:
-			span.End, cut = bound, last
+			span.End, stop = bound, last
 		}
 	}
 	for _, k := range l.mu.skips {
@@ -331,7 +331,7 @@ func (l *Log) firstPartLocked(span wire.Span, version uint64, reverse bool) (par
 			endAt(d.End)
 		}
 	}
-	return span, cut
+	return span, stop
 }
 
 // lastKeyBelow returns the highest routing key that is below a bound, and not too long to exist.
@@ -443,15 +443,15 @@ func (l *Log) detachLocked(r *reader) {
 	r.base = nil
 	b.readers--
 	if b.readers == 0 && b.in == nil {
-		l.mu.isSweepDue = true
+		l.mu.mayHaveOldBases = true
 	}
 }
 
-// sweepBasesLocked drops the bases that are behind the window, unless a reader needs them. The others copy their changes from a
+// dropOldBasesLocked drops the bases that are behind the window, unless a reader needs them. The others copy their changes from a
 // segment that has just left the window, unless that is nil.
-func (l *Log) sweepBasesLocked(retired *segment) {
+func (l *Log) dropOldBasesLocked(retired *segment) {
 	now := l.now()
-	l.mu.isSweepDue = false
+	l.mu.mayHaveOldBases = false
 	// The spans of the readers are unknown. Those with a skip have their base after it, and the others have it before.
 	var wanted uint64 // the highest version of the readers of earlier bases
 	l.mu.bases = slices.DeleteFunc(l.mu.bases, func(b *baseRows) bool {

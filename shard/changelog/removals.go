@@ -39,20 +39,20 @@ func newRemovals(limit int64) removals {
 	return removals{pieces: int(pieces), older: feed.Map[uint64]{{End: "\xff"}}} // above all routing keys
 }
 
-func removalOf(start, end []byte, stamp uint64) removal {
+func removalOf(start, end []byte, timestamp uint64) removal {
 	if len(end) > maxRemovalKey {
 		end = base.PrefixEnd(end[:maxRemovalKey]) // not nil: no routing key begins with 0xff
 	}
-	return removal{Start: string(start[:min(len(start), maxRemovalKey)]), End: string(end), Value: stamp}
+	return removal{Start: string(start[:min(len(start), maxRemovalKey)]), End: string(end), Value: timestamp}
 }
 
 // removalsIn returns the removals among some changes of one shard. Very many become one span, because adding them holds a lock.
 func removalsIn(events []feed.Event) (found []removal) {
 	for i := range events {
 		if e := &events[i]; e.IsRange() {
-			found = append(found, removalOf(e.Key, e.Value, e.Stamp))
+			found = append(found, removalOf(e.Key, e.Value, e.Timestamp))
 		} else if e.Kind != feed.Put {
-			found = append(found, removalOf(e.Key, wire.SpanOf(e.Key).End, e.Stamp))
+			found = append(found, removalOf(e.Key, wire.SpanOf(e.Key).End, e.Timestamp))
 		}
 	}
 	if len(found) <= maxRemovalPieces/8 {
@@ -68,17 +68,17 @@ func removalsIn(events []feed.Event) (found []removal) {
 func (r *removals) bytes() int64 { return int64(cap(r.older)+2*cap(r.latest)) * removalBytes }
 
 // highest returns a stamp above which no row of a span was removed.
-func (r *removals) highest(span wire.Span) (stamp uint64) {
+func (r *removals) highest(span wire.Span) (timestamp uint64) {
 	i := sort.Search(len(r.older), func(i int) bool { return r.older[i].End > string(span.Start) })
 	for ; i < len(r.older) && r.older[i].Start < string(span.End); i++ {
-		stamp = max(stamp, r.older[i].Value)
+		timestamp = max(timestamp, r.older[i].Value)
 	}
 	for _, p := range slices.Backward(r.latest) {
-		if p.Value > stamp && p.Start < string(span.End) && string(span.Start) < p.End {
-			stamp = p.Value
+		if p.Value > timestamp && p.Start < string(span.End) && string(span.Start) < p.End {
+			timestamp = p.Value
 		}
 	}
-	return stamp
+	return timestamp
 }
 
 func (r *removals) add(found ...removal) {

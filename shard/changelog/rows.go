@@ -78,7 +78,7 @@ type Rows struct {
 	base     *baseRows
 	segments []borrowed
 	span     wire.Span
-	spanCut  []byte // the cut at the end of span, if that is only a part of what was asked for
+	spanStop []byte // the cut at the end of span, if that is only a part of what was asked for
 	version  uint64
 	reverse  bool
 
@@ -91,10 +91,10 @@ type Rows struct {
 	deadline time.Time
 	visited  int
 
-	key        []byte     // the last that was visited, or the position of the cut
-	row        feed.Event // its Key is not used
-	valid, cut bool
-	err        error
+	key            []byte     // the last that was visited, or the position of the cut
+	row            feed.Event // its Key is not used
+	valid, stopped bool
+	err            error
 }
 
 // Rows returns the rows of a span as the writes with versions up to the given one have left them, or nil if l cannot prove them.
@@ -131,7 +131,7 @@ func (p *Rows) acquire() bool {
 	if version >= l.mu.high && !l.mu.closed {
 		l.prepareLocked() // on an idle store, the past is the present
 	}
-	p.span, p.spanCut = l.firstPartLocked(p.span, version, p.reverse)
+	p.span, p.spanStop = l.firstPartLocked(p.span, version, p.reverse)
 	from := l.baseLocked(p.span, version)
 	if from == nil || from.high > version && from.removed.highest(p.span) > version {
 		return false
@@ -181,18 +181,18 @@ func (p *Rows) advance() {
 			p.pinned.Next()
 		}
 		key := p.nextKey()
-		end, cut := p.pinned.Cut()
+		end, stopped := p.pinned.StoppedAt()
 		switch {
 		case p.Err() != nil:
 			return
-		case key == nil && !cut:
-			p.key, p.cut = append(p.key[:0], p.spanCut...), p.spanCut != nil
+		case key == nil && !stopped:
+			p.key, p.stopped = append(p.key[:0], p.spanStop...), p.spanStop != nil
 			return
-		case cut && (key == nil || p.precedes(end, key)): // its pinned row is unknown
-			p.key, p.cut = append(p.key[:0], end...), true
+		case stopped && (key == nil || p.precedes(end, key)): // its pinned row is unknown
+			p.key, p.stopped = append(p.key[:0], end...), true
 			return
 		case p.visited > 0 && (p.visited >= p.work.Keys || p.work.Time > 0 && time.Now().After(p.deadline)):
-			p.cut = true
+			p.stopped = true
 			if p.reverse { // a cut in reverse names a key that the next page visits
 				p.key = append(p.key[:0], key...)
 			}
@@ -257,8 +257,8 @@ func (p *Rows) Header() engine.ValueHeader {
 // Value returns the user's bytes, valid until the next move.
 func (p *Rows) Value() []byte { return p.row.Value }
 
-// Cut reports whether the page has stopped before the end of its span, and at which key. See engine.Iter.Cut.
-func (p *Rows) Cut() (key []byte, ok bool) { return p.key, p.cut }
+// StoppedAt reports whether the page has stopped before the end of its span, and at which key. See engine.Iter.Cut.
+func (p *Rows) StoppedAt() (key []byte, ok bool) { return p.key, p.stopped }
 
 // Err returns the first failure. After one, the history is lost for this page, but the replica need not be damaged.
 func (p *Rows) Err() error { return cmp.Or(p.err, p.pinned.Err()) }

@@ -79,12 +79,12 @@ func (s *testStore) steps(d *base.Descriptor, events []feed.Event) []func() {
 }
 
 // arrive is the end of a Raft snapshot.
-func (l *Log) arrive(start, end []byte, stamp uint64) {
-	l.Skip(wire.Span{Start: start, End: end}, 0, stamp, wire.LossMoved)
+func (l *Log) arrive(start, end []byte, timestamp uint64) {
+	l.Skip(wire.Span{Start: start, End: end}, 0, timestamp, wire.LossMoved)
 }
 
 func (s *testStore) write(kind feed.Kind, key []byte, version uint64, valueBytes int) {
-	for _, step := range s.steps(allKeys(), []feed.Event{{Kind: kind, Key: key, Value: make([]byte, valueBytes), Version: version, Stamp: version}}) {
+	for _, step := range s.steps(allKeys(), []feed.Event{{Kind: kind, Key: key, Value: make([]byte, valueBytes), Version: version, Timestamp: version}}) {
 		step()
 	}
 }
@@ -119,7 +119,7 @@ func (s *testStore) check(span wire.Span, version uint64, reverse bool, keysPerP
 			}
 			got, last = append(got, rowText(rows.Key(), rows.Header().Version, rows.Value())), bytes.Clone(rows.Key())
 		}
-		at, more = rows.Cut()
+		at, more = rows.StoppedAt()
 		before := rest
 		at = bytes.Clone(at)
 		switch {
@@ -160,7 +160,7 @@ func (s *testStore) checkRemovalsAndAge(span wire.Span, version uint64, exact bo
 			continue
 		}
 		if e.Kind != feed.Put {
-			removed = max(removed, e.Stamp)
+			removed = max(removed, e.Timestamp)
 		}
 		if e.Version <= version && time.Since(s.times[i]) < age {
 			s.t.Fatalf("%q at %d has the age %v, but %q was changed %v ago", span, version, age, e.Key, time.Since(s.times[i]))
@@ -175,11 +175,11 @@ const testShardKeys = 12
 
 // testShard makes random batches for the keys below one prefix.
 type testShard struct {
-	prefix  string
-	stamp   uint64
-	last    [testShardKeys]uint64 // the version of the last change of each key
-	low     uint64                // of the batch in flight
-	pending []func()
+	prefix    string
+	timestamp uint64
+	last      [testShardKeys]uint64 // the version of the last change of each key
+	low       uint64                // of the batch in flight
+	pending   []func()
 }
 
 func (h *testShard) key(i int) []byte { return userKey("%s%02d", h.prefix, i) }
@@ -190,10 +190,10 @@ func (h *testShard) desc(id int) *base.Descriptor {
 
 func (h *testShard) batch(rnd *rand.Rand, valueBytes int) (events []feed.Event) {
 	for range 1 + rnd.IntN(4) {
-		h.stamp += rnd.Uint64N(2)
+		h.timestamp += rnd.Uint64N(2)
 		from := rnd.IntN(testShardKeys)
 		to := from + 1
-		e := feed.Event{Kind: feed.Put, Key: h.key(from), Stamp: h.stamp}
+		e := feed.Event{Kind: feed.Put, Key: h.key(from), Timestamp: h.timestamp}
 		switch rnd.IntN(10) {
 		case 0:
 			to += rnd.IntN(testShardKeys - from)
@@ -203,7 +203,7 @@ func (h *testShard) batch(rnd *rand.Rand, valueBytes int) (events []feed.Event) 
 		default:
 			e.Value = bytes.Repeat([]byte{byte(rnd.Uint32())}, rnd.IntN(valueBytes))
 		}
-		e.Version = max(h.stamp-rnd.Uint64N(2)*rnd.Uint64N(20), slices.Max(h.last[from:to])) // as a prepared batch may
+		e.Version = max(h.timestamp-rnd.Uint64N(2)*rnd.Uint64N(20), slices.Max(h.last[from:to])) // as a prepared batch may
 		for i := from; i < to; i++ {
 			h.last[i] = e.Version
 		}
@@ -230,9 +230,9 @@ func TestTheHistoryReturnsTheTruthOrNothing(t *testing.T) {
 
 // readIdleShards keeps the last stamp of an idle shard, which may be below every pin. Then the shard changes, and no read may fail.
 func readIdleShards(s *testStore, rnd *rand.Rand) {
-	idle, busy, moved := &testShard{prefix: "a", stamp: 100}, &testShard{prefix: "b"}, &testShard{prefix: "c"}
+	idle, busy, moved := &testShard{prefix: "a", timestamp: 100}, &testShard{prefix: "b"}, &testShard{prefix: "c"}
 	write := func(h *testShard, id int) {
-		h.stamp = max(idle.stamp, busy.stamp) + 30 // above what a prepared batch may subtract
+		h.timestamp = max(idle.timestamp, busy.timestamp) + 30 // above what a prepared batch may subtract
 		for _, step := range s.steps(h.desc(id), h.batch(rnd, 2<<10)) {
 			step()
 		}
@@ -247,11 +247,11 @@ func readIdleShards(s *testStore, rnd *rand.Rand) {
 		}
 		pause()
 		if rnd.IntN(3) == 0 { // the shard has arrived in a Raft snapshot
-			s.arrive(span.Start, span.End, idle.stamp)
+			s.arrive(span.Start, span.End, idle.timestamp)
 		}
-		version := idle.stamp
+		version := idle.timestamp
 		if rnd.IntN(3) == 0 { // as Begin does
-			version = max(version, busy.stamp)
+			version = max(version, busy.timestamp)
 		}
 		for range 1 + rnd.IntN(30) {
 			s.Keep(version, 3*time.Second)
@@ -301,14 +301,14 @@ func writeAndReadAtRandom(s *testStore, rnd *rand.Rand, hostile bool) {
 	for step := range uint64(4000) {
 		id := rnd.IntN(len(shards))
 		h := shards[id]
-		h.stamp = max(h.stamp, 100+step/2+uint64(id)*15) // the clocks differ
+		h.timestamp = max(h.timestamp, 100+step/2+uint64(id)*15) // the clocks differ
 		switch luck := rnd.IntN(200); {
 		case len(h.pending) > 0:
 			h.pending[0]()
 			h.pending = h.pending[1:]
 		case hostile && luck == 0:
 			s.commit(h.batch(rnd, 20))
-			s.arrive(h.key(0), h.key(testShardKeys), h.stamp)
+			s.arrive(h.key(0), h.key(testShardKeys), h.timestamp)
 		case hostile && luck == 1:
 			if p := s.Past(wire.SpanOf(h.key(0))); p != nil {
 				p.Rows.Release()
@@ -323,7 +323,7 @@ func writeAndReadAtRandom(s *testStore, rnd *rand.Rand, hostile bool) {
 
 		version := &readers[rnd.IntN(len(readers))]
 		if *version == 0 || version != &readers[0] && rnd.IntN(20) == 0 {
-			*version = max(shards[0].stamp, shards[1].stamp, shards[2].stamp)
+			*version = max(shards[0].timestamp, shards[1].timestamp, shards[2].timestamp)
 			if rnd.IntN(2) == 0 {
 				s.Begin(func() uint64 { return *version })
 			}
@@ -390,8 +390,8 @@ func TestAKeptVersionOutlastsManyWritesAndShortReaders(t *testing.T) {
 		}
 		p := s.Past(everything)
 		for c := range p.Chunks(0) {
-			if c.firstStamp < writes/2 {
-				t.Errorf("the past of a watch begins at %d, before the gap", c.firstStamp)
+			if c.firstTimestamp < writes/2 {
+				t.Errorf("the past of a watch begins at %d, before the gap", c.firstTimestamp)
 			}
 		}
 		p.Close()
@@ -417,7 +417,7 @@ func TestAReaderOfAllKeysWorksBesideABusyKeyspace(t *testing.T) {
 		s.write(feed.Put, userKey("a"), 1, 1)
 		s.write(feed.Put, row, 2, 1)
 		s.write(feed.Put, row, 3, 1)
-		inFlight := s.steps(allKeys(), []feed.Event{{Kind: feed.Put, Key: row, Version: 4, Stamp: 4}})
+		inFlight := s.steps(allKeys(), []feed.Event{{Kind: feed.Put, Key: row, Version: 4, Timestamp: 4}})
 		inFlight[0]()
 		s.Keep(4, time.Second)
 		inFlight[1]()
@@ -484,7 +484,7 @@ func BenchmarkRecordADelete(b *testing.B) {
 	r, shard, rnd := openLog(b, 64<<20), allKeys(), rand.New(rand.NewPCG(1, 1))
 	events := []feed.Event{{Kind: feed.Delete}}
 	for b.Loop() {
-		events[0].Stamp++
+		events[0].Timestamp++
 		events[0].Key = userKey("row/%08d", rnd.IntN(1e8))
 		add(r, shard, events...)
 	}
@@ -492,8 +492,8 @@ func BenchmarkRecordADelete(b *testing.B) {
 
 func BenchmarkRemovedInAQueue(b *testing.B) {
 	r, shard := openLog(b, 64<<20), allKeys()
-	for stamp := range uint64(30_000) {
-		add(r, shard, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", stamp), Version: stamp, Stamp: stamp})
+	for timestamp := range uint64(30_000) {
+		add(r, shard, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", timestamp), Version: timestamp, Timestamp: timestamp})
 	}
 	span := wire.Span{Start: userKey("queue/001"), End: userKey("queue/029")}
 	for b.Loop() {

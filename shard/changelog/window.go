@@ -186,7 +186,7 @@ func (l *Log) allocateLocked(s *segment, n int) []byte {
 func (l *Log) retireLocked() {
 	s := l.mu.segments[0]
 	l.mu.segments = slices.Delete(l.mu.segments, 0, 1)
-	l.sweepBasesLocked(s)
+	l.dropOldBasesLocked(s)
 	l.mu.unknown = max(l.mu.unknown, s.changed)
 	l.mu.usage.WindowBytes -= s.bytes
 	l.mu.sharedBytes -= s.shared
@@ -304,10 +304,10 @@ func (p *Past) events(yield func(*base.Descriptor, *feed.Event) bool) {
 }
 
 // LastAbsence returns the position after the last operation that has left the only key of the span absent.
-func (p *Past) LastAbsence() (stamp, version uint64, ok bool) {
+func (p *Past) LastAbsence() (timestamp, version uint64, ok bool) {
 	var last, absent feed.Event
 	for _, e := range p.events {
-		if e.Stamp != last.Stamp && last.Kind != feed.Put {
+		if e.Timestamp != last.Timestamp && last.Kind != feed.Put {
 			absent = last
 		}
 		last = *e
@@ -315,7 +315,7 @@ func (p *Past) LastAbsence() (stamp, version uint64, ok bool) {
 	if last.Kind != feed.Put {
 		absent = last
 	}
-	return absent.Stamp, absent.Version, absent.Kind != 0
+	return absent.Timestamp, absent.Version, absent.Kind != 0
 }
 
 // Chunks iterates over copies of the changes above a stamp.
@@ -329,17 +329,17 @@ func (p *Past) Chunks(after uint64) iter.Seq[*Chunk] {
 			return yield(c)
 		}
 		for d, e := range p.events {
-			if e.Stamp <= after {
+			if e.Timestamp <= after {
 				continue
 			}
-			if c == nil || d != shard || len(buf) >= chunkBytes && e.Stamp != c.Stamp {
+			if c == nil || d != shard || len(buf) >= chunkBytes && e.Timestamp != c.Timestamp {
 				if c != nil && !flush() {
 					return
 				}
 				own, _ := p.span.Within(d.Start, d.End)
-				c, shard = &Chunk{Start: string(own.Start), End: string(own.End), firstStamp: e.Stamp, minVersion: e.Version}, d
+				c, shard = &Chunk{Start: string(own.Start), End: string(own.End), firstTimestamp: e.Timestamp, minVersion: e.Version}, d
 			}
-			c.Stamp, c.Count, c.ranges, c.minVersion = e.Stamp, c.Count+1, c.ranges || e.IsRange(), min(c.minVersion, e.Version)
+			c.Timestamp, c.Count, c.ranges, c.minVersion = e.Timestamp, c.Count+1, c.ranges || e.IsRange(), min(c.minVersion, e.Version)
 			buf = e.Append(buf)
 		}
 		if c != nil {

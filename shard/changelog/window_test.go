@@ -44,8 +44,8 @@ func TestEveryRemovalIsEitherKeptOrCounted(t *testing.T) {
 	const limit = 256 << 10
 	r, shard, rnd := openLog(t, limit), allKeys(), rand.New(rand.NewPCG(1, 1))
 	var all []feed.Event
-	for stamp := uint64(1); stamp <= 40_000; stamp++ {
-		all = append(all, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", rnd.IntN(1e6)), Version: stamp, Stamp: stamp})
+	for timestamp := uint64(1); timestamp <= 40_000; timestamp++ {
+		all = append(all, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", rnd.IntN(1e6)), Version: timestamp, Timestamp: timestamp})
 		add(r, shard, all[len(all)-1])
 		if r.Usage().WindowBytes > limit || len(r.mu.removed.older) > r.mu.removed.pieces {
 			t.Fatalf("%d bytes and %d spans", r.Usage().WindowBytes, len(r.mu.removed.older))
@@ -54,11 +54,11 @@ func TestEveryRemovalIsEitherKeptOrCounted(t *testing.T) {
 	for i := 0; i < len(all); i += 199 {
 		e, p := all[i], r.Past(wire.SpanOf(all[i].Key))
 		kept := false
-		for c := range p.Chunks(e.Stamp - 1) {
-			kept = kept || c.firstStamp == e.Stamp
+		for c := range p.Chunks(e.Timestamp - 1) {
+			kept = kept || c.firstTimestamp == e.Timestamp
 		}
-		if p.Close(); !kept && p.Removed < e.Stamp {
-			t.Fatalf("%q was removed at %d, but its past says %d", e.Key, e.Stamp, p.Removed)
+		if p.Close(); !kept && p.Removed < e.Timestamp {
+			t.Fatalf("%q was removed at %d, but its past says %d", e.Key, e.Timestamp, p.Removed)
 		}
 	}
 	p := r.Past(wire.Span{Start: userKey("config/"), End: userKey("config0")})
@@ -80,13 +80,13 @@ func TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow(t *testing.T) 
 			t.Errorf("%q has %d changes and removals up to %d, want %d and %d", key, count, p.Removed, changes, removed)
 		}
 	}
-	add(r, shard, feed.Event{Kind: feed.Put, Key: a, Stamp: 2}, feed.Event{Kind: feed.Put, Key: b, Stamp: 3})
+	add(r, shard, feed.Event{Kind: feed.Put, Key: a, Timestamp: 2}, feed.Event{Kind: feed.Put, Key: b, Timestamp: 3})
 	r.arrive(a, b, 4)
 	want(a, 4, 0)
 	want(b, 0, 1)
-	add(r, shard, feed.Event{Kind: feed.Delete, Key: a, Stamp: 5})
+	add(r, shard, feed.Event{Kind: feed.Delete, Key: a, Timestamp: 5})
 	want(a, 4, 1)
-	deletion := []feed.Event{{Kind: feed.Delete, Key: a, Stamp: 7}}
+	deletion := []feed.Event{{Kind: feed.Delete, Key: a, Timestamp: 7}}
 	r.Announce(shard, deletion)
 	r.arrive(userKey("a\x00"), b, 6)
 	r.mu.bases[1].rows.Release()
@@ -97,8 +97,8 @@ func TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow(t *testing.T) 
 
 func TestAPastCountsARemovalThatIsCommittedButNotYetAppended(t *testing.T) {
 	r, shard, key := openLog(t, 1<<20), allKeys(), userKey("a")
-	add(r, shard, feed.Event{Kind: feed.Put, Key: key, Stamp: 2})
-	deletion := []feed.Event{{Kind: feed.Delete, Key: key, Stamp: 3}}
+	add(r, shard, feed.Event{Kind: feed.Put, Key: key, Timestamp: 2})
+	deletion := []feed.Event{{Kind: feed.Delete, Key: key, Timestamp: 3}}
 	r.Announce(shard, deletion)
 	p := r.Past(wire.SpanOf(key))
 	p.Rows.Release() // as the engine may do; the next past has neither the put nor its row

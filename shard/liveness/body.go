@@ -91,9 +91,9 @@ type body struct {
 	granted, epoch    uint64
 	grantedFor        time.Duration
 	releasesTaken     uint64
-	questionsTaken    uint64
+	queriesTaken      uint64
 	firstRelease      uint64
-	firstQuestion     uint64
+	firstQuery        uint64
 	releases, queries []Group
 	ceiling, wanted   uint64
 }
@@ -114,7 +114,7 @@ func (m *body) append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint16(b, m.rate)
 	b = binary.BigEndian.AppendUint32(b, m.margin)
 	for _, v := range [...]uint64{m.from, m.to, m.seq, m.heard, uint64(m.promise), m.granted, m.epoch,
-		uint64(m.grantedFor), m.releasesTaken, m.questionsTaken, m.firstRelease, m.firstQuestion} {
+		uint64(m.grantedFor), m.releasesTaken, m.queriesTaken, m.firstRelease, m.firstQuery} {
 		b = binary.BigEndian.AppendUint64(b, v)
 	}
 	b = binary.BigEndian.AppendUint32(b, uint32(len(m.releases)))
@@ -150,7 +150,7 @@ func parseBody(b []byte) (body, error) {
 		rate: binary.BigEndian.Uint16(b[2:]),
 		from: u64(b[8:]), to: u64(b[16:]), seq: u64(b[24:]), heard: u64(b[32:]), promise: time.Duration(u64(b[40:])),
 		granted: u64(b[48:]), epoch: u64(b[56:]), grantedFor: time.Duration(u64(b[64:])),
-		releasesTaken: u64(b[72:]), questionsTaken: u64(b[80:]), firstRelease: u64(b[88:]), firstQuestion: u64(b[96:]),
+		releasesTaken: u64(b[72:]), queriesTaken: u64(b[80:]), firstRelease: u64(b[88:]), firstQuery: u64(b[96:]),
 	}
 	releases, queries := binary.BigEndian.Uint32(b[104:]), binary.BigEndian.Uint32(b[108:])
 	if end := len(b) - ceilingSize; b[1]&flagCeiling != 0 && end >= bodyFixed {

@@ -15,15 +15,15 @@ import (
 
 func goldenBodies() map[string]body {
 	return map[string]body{
-		"first words": {asks: true, margin: 50_000, from: 3, seq: 1, promise: 800 * ms, firstRelease: 1, firstQuestion: 1},
+		"first words": {asks: true, margin: 50_000, from: 3, seq: 1, promise: 800 * ms, firstRelease: 1, firstQuery: 1},
 		"ceilings": {
-			margin: 50_000, from: 3, seq: 2, firstRelease: 1, firstQuestion: 1, releases: []Group{{Shard: 12, Term: 4}},
+			margin: 50_000, from: 3, seq: 2, firstRelease: 1, firstQuery: 1, releases: []Group{{Shard: 12, Term: 4}},
 			ceiling: 0x0102030405060708, wanted: 0x1112131415161718,
 		},
 		"everything": {
 			asks: true, margin: 50_000, from: 3, to: 7, seq: 12, heard: 11, promise: 800 * ms,
-			granted: 10, epoch: 3<<32 | 2, grantedFor: 700 * ms, releasesTaken: 5, questionsTaken: 6,
-			firstRelease: 8, firstQuestion: 9,
+			granted: 10, epoch: 3<<32 | 2, grantedFor: 700 * ms, releasesTaken: 5, queriesTaken: 6,
+			firstRelease: 8, firstQuery: 9,
 			releases: []Group{{Shard: 12, Term: 4}, {Shard: 13, Term: 1<<40 + 1, Follower: 6}}, queries: []Group{{Shard: 1, Term: 2}},
 		},
 	}
@@ -44,8 +44,8 @@ func drawBody(t *rapid.T) body {
 	m := body{
 		margin: rapid.Uint32Max(million-1).Draw(t, "margin"), from: rapid.Uint64Min(1).Draw(t, "from"),
 		to: u64.Draw(t, "to"), seq: rapid.Uint64Min(1).Draw(t, "seq"), heard: u64.Draw(t, "heard"),
-		releasesTaken: u64.Draw(t, "releases taken"), questionsTaken: u64.Draw(t, "questions taken"),
-		firstRelease: u64.Draw(t, "first release"), firstQuestion: u64.Draw(t, "first question"),
+		releasesTaken: u64.Draw(t, "releases taken"), queriesTaken: u64.Draw(t, "questions taken"),
+		firstRelease: u64.Draw(t, "first release"), firstQuery: u64.Draw(t, "first question"),
 	}
 	m.disk = rapid.Uint8Max(maxDisk).Draw(t, "disk")
 	m.rate = rapid.Uint16Max(maxRate).Draw(t, "rate")

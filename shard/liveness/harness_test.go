@@ -120,10 +120,10 @@ func (s *testStore) start() {
 	if s.w.config != nil {
 		s.w.config(&cfg)
 	}
-	life := s.incarnation
+	incarnation := s.incarnation
 	cfg.Send = func(to base.StoreID, payload []byte) {
 		s.sent++
-		s.w.send(&packet{from: s.id, to: to, incarnation: life, payload: payload})
+		s.w.send(&packet{from: s.id, to: to, incarnation: incarnation, payload: payload})
 	}
 	s.recorded = max(s.recorded, cfg.Promise)
 	s.mon = New(cfg)

@@ -220,15 +220,15 @@ type peer struct {
 	lastSent  time.Duration
 	beaten    bool          // lastSent is set
 	urgent    bool          // something should not wait for the next beat
-	answered  bool          // answerSlowLocked has sent a body since lastSent
+	responded bool          // respondIfSlowLocked has sent a body since lastSent
 	heardUs   time.Duration // when the latest body left that it has received
 	hasHeard  bool
 	nextCheck time.Duration
 	round     []Group // groups of the present round of checks that it has not been asked about
 	part      int     // of them in each check
 
-	releases, questions           list
-	releasesTaken, questionsTaken uint64
+	releases, queries           list
+	releasesTaken, queriesTaken uint64
 }
 
 type sentBody struct {
@@ -299,7 +299,7 @@ func (m *Monitor) SetPeers(stores []base.StoreID) {
 		if p.listed && !slices.Contains(stores, p.store) {
 			p.listed = false
 			p.releases.clear()
-			p.questions.clear()
+			p.queries.clear()
 		}
 	}
 	for _, s := range stores {
@@ -339,7 +339,7 @@ func (m *Monitor) peerLocked(s base.StoreID) *peer {
 	if p := m.peer(s); p != nil {
 		return p
 	}
-	p := &peer{store: s, releases: newList(), questions: newList()}
+	p := &peer{store: s, releases: newList(), queries: newList()}
 	next := maps.Clone(*m.peers.Load())
 	next[s] = p
 	m.peers.Store(&next)
@@ -416,7 +416,7 @@ func (m *Monitor) Ask(to base.StoreID, gs []Group) {
 	m.mu.Lock()
 	defer m.unlock()
 	if p := m.peer(to); p != nil && len(gs) > 0 {
-		m.enqueueLocked(p, &p.questions, gs)
+		m.enqueueLocked(p, &p.queries, gs)
 	}
 }
 
@@ -502,7 +502,7 @@ func (m *Monitor) deliver(e *event) {
 			c.OnReleased(e.store, e.items)
 		}
 	case asked:
-		m.answer(e)
+		m.respond(e)
 	case writeRate:
 		if c.OnWriteRate != nil {
 			c.OnWriteRate(e.store, decodeRate(e.rate))
@@ -516,8 +516,8 @@ func (m *Monitor) deliver(e *event) {
 	}
 }
 
-// answer sends a release for each group that another store believes is led here and is not.
-func (m *Monitor) answer(e *event) {
+// respond sends a release for each group that another store believes is led here and is not.
+func (m *Monitor) respond(e *event) {
 	m.metrics.asked.Add(float64(len(e.items)))
 	if m.cfg.Leads == nil {
 		return
@@ -582,7 +582,7 @@ func (m *Monitor) Status(now time.Duration) []Peer {
 	for _, p := range *m.peers.Load() {
 		v := Peer{
 			Store: p.store, Incarnation: p.incarnation, Listed: p.listed, Heard: -1,
-			Pending: len(p.releases.items) + len(p.questions.items),
+			Pending: len(p.releases.items) + len(p.queries.items),
 		}
 		v.Unreached = p.unreached
 		if p.incarnation != 0 {

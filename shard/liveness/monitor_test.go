@@ -29,7 +29,7 @@ func settled(t testing.TB, stores int, config func(*Config)) *world {
 	return w
 }
 
-func TestTwoStoresSupportEachOtherWithinOneBeat(t *testing.T) {
+func TestTwoStoresSupportEachOtherWithinOneHeartbeat(t *testing.T) {
 	w := newWorld(t, 1, 2, nil)
 	w.run(30 * ms) // beats are 100 ms apart: what is urgent does not wait for one
 	w.store(1).wantEvents("support n2 1.1 fresh=true")
@@ -176,8 +176,8 @@ func TestARestartOfEitherStoreEndsSupport(t *testing.T) {
 	}
 }
 
-// TestAnswersToAnEarlierLifeCountForNothing: numbers of bodies start anew with each life.
-func TestAnswersToAnEarlierLifeCountForNothing(t *testing.T) {
+// TestResponsesToAnEarlierIncarnationCountForNothing: numbers of bodies start anew with each life.
+func TestResponsesToAnEarlierIncarnationCountForNothing(t *testing.T) {
 	w := settled(t, 2, nil)
 	b := w.store(2)
 	w.run(time.Second)
@@ -347,7 +347,7 @@ func TestHintsToASilentStoreAreBounded(t *testing.T) {
 	}
 }
 
-func TestAQuestionIsAnsweredForWhatIsNotLed(t *testing.T) {
+func TestAQueryIsAnsweredForWhatIsNotLed(t *testing.T) {
 	w := settled(t, 2, nil)
 	a, b := w.store(1), w.store(2)
 	led, lost := Group{Shard: 4, Term: 2}, Group{Shard: 5, Term: 2}
@@ -489,7 +489,7 @@ func TestAStoreWithoutLeasesKeepsOnlyThePromisesOfItsPast(t *testing.T) {
 	}
 }
 
-func TestBeatsAreFewHoweverMuchIsUrgent(t *testing.T) {
+func TestHeartbeatsAreFewHoweverMuchIsUrgent(t *testing.T) {
 	w := settled(t, 2, nil)
 	before := w.store(1).sent
 	w.run(10 * time.Second)
@@ -526,7 +526,7 @@ func TestConfigsThatCannotWorkAreRefused(t *testing.T) {
 	if err := good.Validate(); err != nil {
 		t.Fatal(err)
 	}
-	for want, mend := range map[string]func(*Config){
+	for want, heal := range map[string]func(*Config){
 		"must be set":           func(c *Config) { c.Incarnation = 0 },
 		"fits in an epoch":      func(c *Config) { c.Incarnation = 1 << 32 },
 		"at most 1h":            func(c *Config) { c.Promise = 2 * time.Hour },
@@ -536,15 +536,15 @@ func TestConfigsThatCannotWorkAreRefused(t *testing.T) {
 		"clock margin is -0.05": func(c *Config) { c.Margin = -0.05 },
 	} {
 		c := good
-		mend(&c)
+		heal(&c)
 		if err := c.Validate(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want an error with %q", err, want)
 		}
 	}
 }
 
-// TestRunBeatsAndSeesLapsesInTime runs two Monitors by their own timers; readers look on meanwhile.
-func TestRunBeatsAndSeesLapsesInTime(t *testing.T) {
+// TestRunSendsHeartbeatsAndSeesLapsesInTime runs two Monitors by their own timers; readers look on meanwhile.
+func TestRunSendsHeartbeatsAndSeesLapsesInTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var (
 			mons  [3]*Monitor

@@ -57,7 +57,7 @@ func (c *live) mergeAll(driver int) {
 	rng := rand.New(rand.NewPCG(uint64(c.seed), uint64(200+driver)))
 	for c.rest(rng, 2*time.Second) {
 		var left, right *base.Descriptor
-		for try := 0; right == nil && try < 20; try++ {
+		for attempt := 0; right == nil && attempt < 20; attempt++ {
 			if left = c.route(base.UserKey([]byte(c.anyKey(rng)))); left != nil {
 				right = c.route(left.End)
 			}
@@ -112,13 +112,13 @@ func (c *live) confirmed(cmd *wire.CommitMerge) bool {
 }
 
 // AskMerge implements shard.MergeAsker.
-func (n *liveNode) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.MergeOutcome)) {
+func (n *liveNode) AskMerge(q shard.MergeOutcomeRequest, abort bool, done func(shard.MergeOutcome)) {
 	c := n.c
 	c.wg.Go(func() {
 		time.Sleep(tick / 10)
 		out := apply.MergeUnknown
 		c.each(func(s *shard.Store) bool { // what is final is so at any replica
-			if o, err := s.MergeDecision(shard.MergeQuestion{ID: q.ID, Left: q.Left, Epoch: q.Epoch}); err == nil && o.Final() {
+			if o, err := s.MergeDecision(shard.MergeOutcomeRequest{ID: q.ID, Left: q.Left, Epoch: q.Epoch}); err == nil && o.Final() {
 				out = o
 			}
 			return !out.Final()

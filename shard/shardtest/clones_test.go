@@ -98,7 +98,7 @@ var shardPrefix = map[base.ShardID]string{7: "a", 8: "b"}
 
 func (c *cloneRun) acked() (n int) {
 	for _, w := range c.writes {
-		if w.done && w.answer.Code == wire.OK {
+		if w.done && w.response.Code == wire.OK {
 			n++
 		}
 	}
@@ -183,12 +183,12 @@ func (c *cloneRun) verify(what string, w *sim) {
 		if !r.done {
 			continue
 		}
-		a := w.local(w.nodes[0], r.id, r.key)
+		resp := w.local(w.nodes[0], r.id, r.key)
 		switch {
-		case r.answer.Code == wire.OK && (a.Code != wire.OK || string(a.Payload) != r.value || a.Arg != r.answer.Arg):
-			t.Errorf("%s: acknowledged %s is lost: %s", what, r.name, a.Code)
-		case r.answer.Code != wire.OK && r.answer.Code != wire.Ambiguous && a.Code != wire.NotFound:
-			t.Errorf("%s: %s was answered %s and is there", what, r.name, r.answer.Code)
+		case r.response.Code == wire.OK && (resp.Code != wire.OK || string(resp.Payload) != r.value || resp.Arg != r.response.Arg):
+			t.Errorf("%s: acknowledged %s is lost: %s", what, r.name, resp.Code)
+		case r.response.Code != wire.OK && r.response.Code != wire.Ambiguous && resp.Code != wire.NotFound:
+			t.Errorf("%s: %s was answered %s and is there", what, r.name, r.response.Code)
 		}
 	}
 }

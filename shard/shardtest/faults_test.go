@@ -381,16 +381,16 @@ func (c *live) until(wrong func() error) {
 }
 
 // mustDo sends an operation to all stores until one of them performs it.
-func (c *live) mustDo(op *wire.Op) (a wire.Answer) {
+func (c *live) mustDo(op *wire.Op) (resp wire.Response) {
 	c.until(func() error {
 		for _, n := range c.nodes {
-			if a = n.do(op); a.Code == wire.OK || a.Code == wire.NotFound {
+			if resp = n.do(op); resp.Code == wire.OK || resp.Code == wire.NotFound {
 				return nil
 			}
 		}
 		return fmt.Errorf("no store performs a %s in %s", op.Code, op.Shard)
 	})
-	return a
+	return resp
 }
 
 // writeEverywhere waits until every shard has accepted a write and each of its replicas has applied that write.

@@ -51,7 +51,7 @@ func (a *liveAsks) fate(seed int64) (there, back time.Duration, lost bool) {
 
 // AskIndex implements shard.IndexAsker.
 func (n *liveNode) AskIndex(
-	to base.StoreID, id base.ShardID, start []byte, timeout time.Duration, done func(wire.Answer, error),
+	to base.StoreID, id base.ShardID, start []byte, timeout time.Duration, done func(wire.Response, error),
 ) {
 	n.c.count("index requests")
 	there, back, lost := n.c.asks.fate(n.c.seed)
@@ -60,17 +60,17 @@ func (n *liveNode) AskIndex(
 	}
 	n.c.wg.Go(func() {
 		time.Sleep(there)
-		a, err := n.c.nodes[to-1].index(id, start, timeout)
+		resp, err := n.c.nodes[to-1].index(id, start, timeout)
 		time.Sleep(back)
-		done(a, err)
+		done(resp, err)
 	})
 }
 
 // index asks a store for a read index.
-func (n *liveNode) index(id base.ShardID, start []byte, timeout time.Duration) (wire.Answer, error) {
+func (n *liveNode) index(id base.ShardID, start []byte, timeout time.Duration) (wire.Response, error) {
 	store, _, ok := n.use()
 	if !ok {
-		return wire.Answer{}, errDown
+		return wire.Response{}, errDown
 	}
 	defer n.using.Done()
 	w := n.newWaiter()

@@ -53,7 +53,7 @@ func TestRetriesWithoutAQuorumGrowNoLogWithoutBound(t *testing.T) {
 		}
 		s.until("all answers", func() bool { return len(s.reqs) == 0 })
 		for _, r := range last {
-			codes[r.answer.Code]++
+			codes[r.response.Code]++
 		}
 		t.Logf("%v", codes)
 		if codes[wire.OK] > 0 || codes[wire.Busy] == 0 || codes[wire.Ambiguous] == 0 {
@@ -104,7 +104,7 @@ func TestReadsWithoutAQuorumAreBoundedAndEnd(t *testing.T) {
 			if !r.done {
 				t.Fatal("a read without a quorum has no answer after its time-out")
 			}
-			codes[r.answer.Code]++
+			codes[r.response.Code]++
 		}
 		if codes[wire.OK] > 0 || codes[wire.Busy] == 0 || codes[wire.NotLeader] == 0 {
 			t.Errorf("%d reads without a quorum: %v", len(all), codes)
@@ -153,15 +153,15 @@ func TestAfterOneFailedSyncAStoreAcknowledgesNothingAnyMore(t *testing.T) {
 				if said > 0 {
 					t.Errorf("%d votes and acknowledgements left the store after its sync had failed", said)
 				}
-				if who == "leader" && r.done && r.answer.Code == wire.OK {
+				if who == "leader" && r.done && r.response.Code == wire.OK {
 					t.Error("the leader answered a write that it never synced")
 				}
 				s.crash(sick, 0)
 				s.mustPut(7, "d", "4") // the others go on
 				s.start(sick)
 				if who == "follower" {
-					if v, ok := s.mustGet(7, "b"); !ok || v != "2" || r.answer.Code != wire.OK {
-						t.Errorf("b is %q, %t; its write was answered %s", v, ok, r.answer.Code)
+					if v, ok := s.mustGet(7, "b"); !ok || v != "2" || r.response.Code != wire.OK {
+						t.Errorf("b is %q, %t; its write was answered %s", v, ok, r.response.Code)
 					}
 				}
 				s.until("the store is back", func() bool { return string(s.local(sick, 7, "d").Payload) == "4" })
@@ -196,8 +196,8 @@ func TestCrashesWhileAStoreOpensLeaveAStoreThatOpens(t *testing.T) {
 				s.mustPut(id, fmt.Sprint(k, round), fmt.Sprint(round))
 				s.until("equal replicas", func() bool { return s.equal(id) })
 				for i := range round + 1 {
-					if a := s.local(s.nodes[1], id, fmt.Sprint(k, i)); string(a.Payload) != fmt.Sprint(i) {
-						t.Errorf("%s%d is %s %q", k, i, a.Code, a.Payload)
+					if resp := s.local(s.nodes[1], id, fmt.Sprint(k, i)); string(resp.Payload) != fmt.Sprint(i) {
+						t.Errorf("%s%d is %s %q", k, i, resp.Code, resp.Payload)
 					}
 				}
 			}
@@ -285,7 +285,7 @@ func powerLosses(t *testing.T, leases bool) {
 			s.until("a leader", func() bool { return s.leader(7) != nil })
 			later := map[string][]string{} // of one key, what may stand instead of the last acknowledged value
 			for _, r := range open {
-				switch r.answer.Code {
+				switch r.response.Code {
 				case wire.OK:
 					acked[r.key], later[r.key] = r.value, nil
 				case wire.Ambiguous:

@@ -74,32 +74,32 @@ func (c *live) client(id int) {
 		if to == 0 || anywhere || id%2 == 1 && rng.IntN(10) == 0 {
 			to = c.anyNode(rng).id
 		}
-		a := c.nodes[to-1].do(&op)
+		resp := c.nodes[to-1].do(&op)
 		o.Return = c.clock.Boot()
 		c.checkHolders(d.Shard)
 		if !anywhere {
 			leader[d.Shard] = to
 		}
 		switch {
-		case a.Code == wire.OK || a.Code == wire.NotFound:
+		case resp.Code == wire.OK || resp.Code == wire.NotFound:
 			if o.Kind == history.Get {
-				o.Saw = string(a.Payload)
+				o.Saw = string(resp.Payload)
 			}
 			if o.Kind != history.Delete {
-				o.version = a.Arg
+				o.version = resp.Arg
 			}
 			c.hist.add(o)
-		case a.Code == wire.Ambiguous:
+		case resp.Code == wire.Ambiguous:
 			delete(leader, d.Shard)
 			if o.Kind != history.Get {
 				o.Unknown, o.Return = true, math.MaxInt64
 				c.hist.add(o)
 			}
-		case a.Code == wire.NotLeader && a.Arg > 0:
-			leader[d.Shard] = base.StoreID(a.Arg)
-		case a.Code == wire.EpochMismatch:
+		case resp.Code == wire.NotLeader && resp.Arg > 0:
+			leader[d.Shard] = base.StoreID(resp.Arg)
+		case resp.Code == wire.EpochMismatch:
 			delete(routes, o.Key)
-			ds, err := wire.DecodeDescriptors(a.Payload)
+			ds, err := wire.DecodeDescriptors(resp.Payload)
 			if err != nil {
 				c.t.Errorf("%s: %v (seed %d)", o.Key, err, c.seed)
 			}
@@ -109,8 +109,8 @@ func (c *live) client(id int) {
 					c.count("repaired by the answer")
 				}
 			}
-		case a.Code == wire.Failed || a.Code == wire.Invalid:
-			c.t.Errorf("%s: %s %s (seed %d)", o.Key, a.Code, a.Payload, c.seed)
+		case resp.Code == wire.Failed || resp.Code == wire.Invalid:
+			c.t.Errorf("%s: %s %s (seed %d)", o.Key, resp.Code, resp.Payload, c.seed)
 		default:
 			delete(leader, d.Shard) // definite: it never happened and never will
 			if rng.IntN(3) == 0 {

@@ -156,11 +156,11 @@ func (in *inlet) Liveness(from base.StoreID, incarnation uint64, payload []byte)
 }
 
 // newMonitor makes the Monitor of a life of a store; send is called once that runs.
-func newMonitor(id base.StoreID, life uint64, c clock.Clock, stores int, send func(base.StoreID, []byte)) *liveness.Monitor {
+func newMonitor(id base.StoreID, incarnation uint64, c clock.Clock, stores int, send func(base.StoreID, []byte)) *liveness.Monitor {
 	cfg := liveness.Config{
-		Store: id, Incarnation: life, Promise: promise, Margin: margin, Interval: tick, Clock: c, Send: send,
+		Store: id, Incarnation: incarnation, Promise: promise, Margin: margin, Interval: tick, Clock: c, Send: send,
 	}
-	if life > 1 {
+	if incarnation > 1 {
 		cfg.Recorded = promise
 	}
 	m := liveness.New(cfg)
@@ -173,19 +173,19 @@ func newMonitor(id base.StoreID, life uint64, c clock.Clock, stores int, send fu
 }
 
 // readNow is what a server does with a Get: by the lease, if that is possible.
-func (n *liveNode) readNow(store *shard.Store, op *wire.Op) (a wire.Answer, ok bool) {
+func (n *liveNode) readNow(store *shard.Store, op *wire.Op) (resp wire.Response, ok bool) {
 	if op.Code != wire.OpGet {
-		return a, false
+		return resp, false
 	}
 	out, ok := store.ReadNow(op, nil, n.clock().Boot())
 	if !ok {
-		return a, false
+		return resp, false
 	}
-	if _, err := wire.DecodeAnswer(out, &a); err != nil {
+	if _, err := wire.DecodeResponse(out, &resp); err != nil {
 		n.c.t.Error(err)
 	}
 	n.c.count("lease reads")
-	return a, true
+	return resp, true
 }
 
 // checkHolders fails the test if a store holds a lease of a shard although another store has been seen to lead it in the same or a

@@ -65,11 +65,11 @@ type liveNode struct {
 		eng          *engine.Engine
 		net          *simnet.Node
 	}
-	life   uint64
-	time   *pausing
-	cancel context.CancelFunc
-	joined chan struct{}
-	using  sync.WaitGroup // requests, and streams of snapshots, that use store or engine
+	incarnation uint64
+	time        *pausing
+	cancel      context.CancelFunc
+	joined      chan struct{}
+	using       sync.WaitGroup // requests, and streams of snapshots, that use store or engine
 }
 
 func (n *liveNode) start() {
@@ -88,10 +88,10 @@ func (n *liveNode) start() {
 		}
 		n.c.obs.boots(n.id, logs)
 	}
-	n.life++
+	n.incarnation++
 	var store *shard.Store
 	cfg := shard.Config{
-		Store: n.id, Incarnation: n.life, Engine: eng, Sender: n, Indexes: n, Clock: n.clock(), Workers: 2, ApplyWorkers: 2,
+		Store: n.id, Incarnation: n.incarnation, Engine: eng, Sender: n, Indexes: n, Clock: n.clock(), Workers: 2, ApplyWorkers: 2,
 		Tick: tick, Logger: quiet(), EntryBytes: 400, MaxSizePerMsg: 600, MaxInflightMsgs: 8, RequestTimeout: 3 * time.Second,
 		PassBytes: 2000, NoSleep: n.c.seed%4 == 3,
 		OnLeader: func(id base.ShardID, leader base.StoreID, term uint64) {
@@ -103,7 +103,7 @@ func (n *liveNode) start() {
 		},
 	}
 	if !n.c.how.noLeases {
-		cfg.Liveness = newMonitor(n.id, n.life, n.clock(), n.c.how.stores, n.sendLiveness)
+		cfg.Liveness = newMonitor(n.id, n.incarnation, n.clock(), n.c.how.stores, n.sendLiveness)
 	}
 	if n.c.how.moves {
 		cfg.Snapshots, cfg.Compaction = carrier{n}, shard.Compaction{FloorBytes: 2 << 10, ShardCapBytes: 4 << 10, Factor: 1}
@@ -114,7 +114,7 @@ func (n *liveNode) start() {
 	}
 	in := &inlet{store: store, wake: make(chan struct{}, 1)}
 	at := n.c.net.Node(n.id, in)
-	at.SetIncarnation(n.life)
+	at.SetIncarnation(n.incarnation)
 	n.mu.Lock()
 	n.mu.store, n.mu.eng, n.mu.net, n.mu.dead = store, eng, at, false
 	n.mu.Unlock()
@@ -174,7 +174,7 @@ func (n *liveNode) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 func (n *liveNode) crash(keepPercent int) {
 	n.mu.Lock()
 	n.mu.dead = true
-	fs := n.fs.CrashClone(keepPercent, n.c.seed+int64(n.life))
+	fs := n.fs.CrashClone(keepPercent, n.c.seed+int64(n.incarnation))
 	n.mu.Unlock()
 	n.c.net.Crash(n.id)
 	n.cancel()
@@ -206,52 +206,52 @@ func (n *liveNode) use() (*shard.Store, *engine.Engine, bool) {
 
 // waiter is a shard.Waiter that checks that its request gets exactly one response.
 type waiter struct {
-	n        *liveNode
-	answered atomic.Bool
-	answer   chan wire.Answer
+	n         *liveNode
+	responded atomic.Bool
+	response  chan wire.Response
 }
 
-func (n *liveNode) newWaiter() *waiter { return &waiter{n: n, answer: make(chan wire.Answer, 1)} }
+func (n *liveNode) newWaiter() *waiter { return &waiter{n: n, response: make(chan wire.Response, 1)} }
 
-func (w *waiter) Complete(req uint64, a wire.Answer) {
-	if w.answered.Swap(true) || a.Req != req {
-		w.n.c.t.Errorf("%s responds twice, or to another request: %+v (seed %d)", w.n.id, a, w.n.c.seed)
+func (w *waiter) Complete(req uint64, resp wire.Response) {
+	if w.responded.Swap(true) || resp.Req != req {
+		w.n.c.t.Errorf("%s responds twice, or to another request: %+v (seed %d)", w.n.id, resp, w.n.c.seed)
 		return
 	}
-	w.answer <- a
+	w.response <- resp
 }
 
-func (w *waiter) wait() wire.Answer {
+func (w *waiter) wait() wire.Response {
 	select {
-	case a := <-w.answer:
-		return a
+	case resp := <-w.response:
+		return resp
 	case <-time.After(time.Minute):
 		w.n.c.t.Errorf("%s has not responded to a request within a minute (seed %d)", w.n.id, w.n.c.seed)
-		return wire.Answer{Code: wire.Ambiguous}
+		return wire.Response{Code: wire.Ambiguous}
 	}
 }
 
 // do sends one operation to a store and returns its answer; Ambiguous if the store dies meanwhile.
-func (n *liveNode) do(op *wire.Op) (a wire.Answer) {
+func (n *liveNode) do(op *wire.Op) (resp wire.Response) {
 	store, _, ok := n.use()
 	if !ok {
-		return wire.Answer{Code: wire.Unavailable}
+		return wire.Response{Code: wire.Unavailable}
 	}
 	defer n.using.Done()
 	before, _ := store.Status(op.Shard)
 	defer func() {
 		after, _ := store.Status(op.Shard)
-		if before.Freeze != nil && before.Freeze == after.Freeze && op.Code.IsRead() && (a.Code == wire.OK || a.Code == wire.NotFound) {
+		if before.Freeze != nil && before.Freeze == after.Freeze && op.Code.IsRead() && (resp.Code == wire.OK || resp.Code == wire.NotFound) {
 			n.c.t.Errorf("%s serves a read of %s, which is frozen for a merge (seed %d)", n.id, op.Shard, n.c.seed)
 		}
 	}()
-	if a, ok := n.readNow(store, op); ok {
+	if resp, ok := n.readNow(store, op); ok {
 		n.mu.RLock()
 		defer n.mu.RUnlock()
 		if n.mu.dead || n.mu.store != store {
-			return wire.Answer{Code: wire.Ambiguous}
+			return wire.Response{Code: wire.Ambiguous}
 		}
-		return a
+		return resp
 	}
 	w := n.newWaiter()
 	if op.Code.IsRead() {
@@ -262,18 +262,18 @@ func (n *liveNode) do(op *wire.Op) (a wire.Answer) {
 	} else {
 		store.Write([]shard.WriteRequest{{Shard: op.Shard, Version: op.Version, Req: 1, Raw: op.Append(nil), Waiter: w}})
 	}
-	a = w.wait()
+	resp = w.wait()
 	n.mu.RLock()
 	defer n.mu.RUnlock()
 	if n.mu.dead || n.mu.store != store {
-		return wire.Answer{Code: wire.Ambiguous}
+		return wire.Response{Code: wire.Ambiguous}
 	}
-	if op.Code.IsRead() && a.Code == wire.OK {
-		if _, err := wire.DecodeAnswer(store.Read(op, nil), &a); err != nil {
+	if op.Code.IsRead() && resp.Code == wire.OK {
+		if _, err := wire.DecodeResponse(store.Read(op, nil), &resp); err != nil {
 			n.c.t.Error(err)
 		}
 	}
-	return a
+	return resp
 }
 
 // each calls f with every running store, from any goroutine, until it returns false.

@@ -71,7 +71,7 @@ func (m *moveRun) write() {
 	k := fmt.Sprint("w", len(m.writes))
 	var r *request
 	m.s.until("put "+k, func() bool {
-		if r != nil && r.done && r.answer.Code == wire.OK {
+		if r != nil && r.done && r.response.Code == wire.OK {
 			return true
 		}
 		if n := m.s.leader(7); n != nil && (r == nil || r.done) {
@@ -160,11 +160,11 @@ func (m *moveRun) verify(what string, w *sim) {
 		}
 	}
 	for _, r := range m.writes {
-		if !r.done || r.answer.Code != wire.OK {
+		if !r.done || r.response.Code != wire.OK {
 			continue
 		}
-		if a := w.local(w.node(d.Replicas[0].Store), 7, r.key); a.Code != wire.OK || string(a.Payload) != r.value {
-			t.Errorf("%s: acknowledged %s is lost: %s", what, r.name, a.Code)
+		if resp := w.local(w.node(d.Replicas[0].Store), 7, r.key); resp.Code != wire.OK || string(resp.Payload) != r.value {
+			t.Errorf("%s: acknowledged %s is lost: %s", what, r.name, resp.Code)
 		}
 	}
 }

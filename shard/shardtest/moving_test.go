@@ -80,7 +80,7 @@ func (n *liveNode) carry(req shard.SnapshotRequest) error {
 		return errDown
 	}
 	defer to.using.Done()
-	v, err := from.OpenView(req.Shard)
+	v, err := from.OpenShardView(req.Shard)
 	if err != nil {
 		return err
 	}

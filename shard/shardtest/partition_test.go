@@ -98,7 +98,7 @@ func (s *sim) serve(more func(ticks int) bool) int {
 		}
 		s.settle()
 		for _, r := range open {
-			if r.done && r.answer.Code == wire.OK {
+			if r.done && r.response.Code == wire.OK {
 				return ticks
 			}
 		}

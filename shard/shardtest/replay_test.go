@@ -66,7 +66,7 @@ func (r *replayer) check(what string, e *engine.Engine) {
 		b := r.eng.NewBatch()
 		b.DeleteRange(desc.Start, desc.End)
 		m := apply.New(r.eng, desc, engine.AppliedState{
-			Index: engine.InitialIndex, Term: engine.InitialTerm, Conf: engine.ConfStateOf(desc), Stamp: 1,
+			Index: engine.InitialIndex, Term: engine.InitialTerm, Conf: engine.ConfStateOf(desc), Timestamp: 1,
 		})
 		if err := r.eng.Commit(b, false); err != nil {
 			r.t.Fatal(err)
@@ -85,7 +85,7 @@ func (r *replayer) check(what string, e *engine.Engine) {
 		if !bytes.Equal(got, want) {
 			r.t.Errorf("%s: %s applied up to %d holds\n%swhere its log says\n%s", what, id, have.Index, got, want)
 		}
-		if a := m.Applied(); a.Index != have.Index || a.Term != have.Term || a.Stamp != have.Stamp || a.Stats != have.Stats {
+		if a := m.Applied(); a.Index != have.Index || a.Term != have.Term || a.Timestamp != have.Timestamp || a.Stats != have.Stats {
 			r.t.Errorf("%s: %s has the applied state %+v where its log says %+v", what, id, have, a)
 		}
 	}

@@ -22,30 +22,30 @@ type request struct {
 	key, value string
 	done       bool
 	confirmed  bool // of a read: ReadIndex said OK, the row has not been read yet
-	answer     wire.Answer
+	response   wire.Response
 	name       string
 }
 
 func (r *request) String() string {
-	out := fmt.Sprintf("%s: %s", r.name, r.answer.Code)
+	out := fmt.Sprintf("%s: %s", r.name, r.response.Code)
 	switch {
-	case r.answer.Code == wire.OK && r.read:
-		out += " " + string(r.answer.Payload)
-	case r.answer.Code == wire.NotLeader && r.answer.Arg > 0:
-		out += fmt.Sprintf(" (n%d leads)", r.answer.Arg)
-	case r.answer.Code == wire.Busy:
-		out += fmt.Sprintf(" (%s)", r.answer.Payload)
+	case r.response.Code == wire.OK && r.read:
+		out += " " + string(r.response.Payload)
+	case r.response.Code == wire.NotLeader && r.response.Arg > 0:
+		out += fmt.Sprintf(" (n%d leads)", r.response.Arg)
+	case r.response.Code == wire.Busy:
+		out += fmt.Sprintf(" (%s)", r.response.Payload)
 	}
 	return out
 }
 
 // Complete implements shard.Waiter.
-func (r *request) Complete(_ uint64, a wire.Answer) {
+func (r *request) Complete(_ uint64, resp wire.Response) {
 	if r.done || r.confirmed {
-		r.node.s.t.Errorf("%s is answered twice: %s", r.name, a.Code)
+		r.node.s.t.Errorf("%s is answered twice: %s", r.name, resp.Code)
 	}
-	r.answer = a
-	if r.read && a.Code == wire.OK {
+	r.response = resp
+	if r.read && resp.Code == wire.OK {
 		r.confirmed = true
 		return
 	}
@@ -59,7 +59,7 @@ func (s *sim) reap() {
 	for _, r := range s.reqs {
 		if r.confirmed && r.node.store == r.store {
 			r.confirmed, r.done = false, true
-			r.answer = s.local(r.node, r.id, r.key)
+			r.response = s.local(r.node, r.id, r.key)
 			s.logf("%s", r)
 		}
 		if !r.done {
@@ -70,14 +70,14 @@ func (s *sim) reap() {
 }
 
 // local reads what a store has applied.
-func (s *sim) local(n *node, id base.ShardID, key string) wire.Answer {
+func (s *sim) local(n *node, id base.ShardID, key string) wire.Response {
 	s.t.Helper()
 	o := wire.Op{Code: wire.OpGet, Shard: id, Version: 1, Key: base.UserKey([]byte(key))}
-	var a wire.Answer
-	if _, err := wire.DecodeAnswer(n.store.Read(&o, nil), &a); err != nil {
+	var resp wire.Response
+	if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &resp); err != nil {
 		s.t.Fatal(err)
 	}
-	return a
+	return resp
 }
 
 // put writes at a store without waiting. A time-out of 0 is the store's own.
@@ -111,7 +111,7 @@ func (s *sim) mustPut(id base.ShardID, key, value string) {
 	s.t.Helper()
 	var r *request
 	s.until("put "+key, func() bool {
-		if r != nil && r.done && r.answer.Code == wire.OK {
+		if r != nil && r.done && r.response.Code == wire.OK {
 			return true
 		}
 		if n := s.leader(id); n != nil && (r == nil || r.done) {
@@ -126,7 +126,7 @@ func (s *sim) mustGet(id base.ShardID, key string) (value string, ok bool) {
 	s.t.Helper()
 	var r *request
 	s.until("get "+key, func() bool {
-		if r != nil && r.done && (r.answer.Code == wire.OK || r.answer.Code == wire.NotFound) {
+		if r != nil && r.done && (r.response.Code == wire.OK || r.response.Code == wire.NotFound) {
 			return true
 		}
 		if n := s.leader(id); n != nil && (r == nil || r.done) {
@@ -134,7 +134,7 @@ func (s *sim) mustGet(id base.ShardID, key string) (value string, ok bool) {
 		}
 		return false
 	})
-	return string(r.answer.Payload), r.answer.Code == wire.OK
+	return string(r.response.Payload), r.response.Code == wire.OK
 }
 
 // describe prints a raft message on one line: who, what, and what it stands for.

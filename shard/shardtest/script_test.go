@@ -87,8 +87,8 @@ func (sc *script) run(t *testing.T, d *datadriven.TestData) string {
 	case "log":
 		out = sc.log(sc.node(d))
 	case "local":
-		a := sc.s.local(sc.node(d), sc.id, arg(d, "key"))
-		out = strings.TrimSpace(fmt.Sprintf("%s %s", a.Code, a.Payload))
+		resp := sc.s.local(sc.node(d), sc.id, arg(d, "key"))
+		out = strings.TrimSpace(fmt.Sprintf("%s %s", resp.Code, resp.Payload))
 	default:
 		sc.move(d)
 	}

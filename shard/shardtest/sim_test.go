@@ -55,19 +55,19 @@ type sim struct {
 
 // node is one store.
 type node struct {
-	s       *sim
-	id      base.StoreID
-	fs      *engine.FS
-	eng     *engine.Engine
-	store   *shard.Store // nil: down
-	life    uint64
-	net     *simnet.Node
-	monitor *liveness.Monitor                  // nil: no leases
-	release func()                             // of held syncs, nil if they are not held
-	filter  func(m *raftwire.RaftMessage) bool // false drops what the store sends; may change the message
-	fatal   atomic.Pointer[error]              // the engine gave up
-	faults  []string                           // replicas that stopped
-	commits map[base.ShardID]shard.Status      // as of the last poll
+	s           *sim
+	id          base.StoreID
+	fs          *engine.FS
+	eng         *engine.Engine
+	store       *shard.Store // nil: down
+	incarnation uint64
+	net         *simnet.Node
+	monitor     *liveness.Monitor                  // nil: no leases
+	release     func()                             // of held syncs, nil if they are not held
+	filter      func(m *raftwire.RaftMessage) bool // false drops what the store sends; may change the message
+	fatal       atomic.Pointer[error]              // the engine gave up
+	faults      []string                           // replicas that stopped
+	commits     map[base.ShardID]shard.Status      // as of the last poll
 }
 
 // simulate runs f over a new sim in a bubble.
@@ -117,7 +117,7 @@ func (s *sim) fork(world int, keep []int) *sim {
 	w := newSim(s.t, s.seed+int64(world), s.obs.fork(), s.tune)
 	w.leases, w.size = s.leases, s.size
 	for i, n := range s.nodes {
-		m := &node{s: w, id: n.id, fs: n.fs.CrashClone(keep[i], s.seed+int64(len(s.nodes)*world+i)), life: n.life}
+		m := &node{s: w, id: n.id, fs: n.fs.CrashClone(keep[i], s.seed+int64(len(s.nodes)*world+i)), incarnation: n.incarnation}
 		w.nodes = append(w.nodes, m)
 		w.start(m)
 	}
@@ -125,9 +125,9 @@ func (s *sim) fork(world int, keep []int) *sim {
 }
 
 // add starts one more store on a file system that has seen so many lives.
-func (s *sim) add(fs *engine.FS, lives uint64) *node {
+func (s *sim) add(fs *engine.FS, incarnations uint64) *node {
 	s.t.Helper()
-	n := &node{s: s, id: base.StoreID(len(s.nodes) + 1), fs: fs, life: lives}
+	n := &node{s: s, id: base.StoreID(len(s.nodes) + 1), fs: fs, incarnation: incarnations}
 	s.nodes = append(s.nodes, n)
 	s.start(n)
 	return n
@@ -173,7 +173,7 @@ func (s *sim) start(n *node) {
 		s.t.Fatalf("store %s (seed %d): %v", n.id, s.seed, err)
 	}
 	n.eng = eng
-	n.life++
+	n.incarnation++
 	logs, err := readLogs(eng)
 	if err != nil {
 		s.t.Fatalf("store %s (seed %d): %v", n.id, s.seed, err)
@@ -187,7 +187,7 @@ func (s *sim) start(n *node) {
 	})
 	s.obs.boots(n.id, logs)
 	cfg := shard.Config{
-		Store: n.id, Incarnation: n.life, Engine: eng, Sender: n, Clock: s.clock, Workers: 1, ApplyWorkers: 1,
+		Store: n.id, Incarnation: n.incarnation, Engine: eng, Sender: n, Clock: s.clock, Workers: 1, ApplyWorkers: 1,
 		Logger: quiet(),
 		OnLeader: func(id base.ShardID, leader base.StoreID, term uint64) {
 			s.logf("%s sees %s lead %s in term %d", n.id, leader, id, term)
@@ -203,7 +203,7 @@ func (s *sim) start(n *node) {
 		},
 	}
 	if s.leases {
-		n.monitor = newMonitor(n.id, n.life, s.clock, s.size,
+		n.monitor = newMonitor(n.id, n.incarnation, s.clock, s.size,
 			func(to base.StoreID, payload []byte) { n.net.SendLiveness(to, payload) })
 		cfg.Liveness = n.monitor
 	}
@@ -215,7 +215,7 @@ func (s *sim) start(n *node) {
 	}
 	time.Sleep(time.Millisecond) // the engine's clock starts with it, and an age of 0 means none
 	n.net = s.net.Node(n.id, n.store)
-	n.net.SetIncarnation(n.life)
+	n.net.SetIncarnation(n.incarnation)
 	n.commits = map[base.ShardID]shard.Status{}
 }
 
@@ -378,7 +378,7 @@ func (s *sim) tick(nodes ...*node) {
 		nodes = s.live()
 	}
 	time.Sleep(tick)
-	s.beat(nodes)
+	s.heartbeat(nodes)
 	for _, n := range nodes {
 		if n.store != nil {
 			shard.Stepper{Store: n.store}.Tick()
@@ -387,8 +387,8 @@ func (s *sim) tick(nodes ...*node) {
 	s.settle()
 }
 
-// beat lets the stores' Monitors say what they have to say, and answer each other.
-func (s *sim) beat(nodes []*node) {
+// heartbeat lets the stores' Monitors say what they have to say, and answer each other.
+func (s *sim) heartbeat(nodes []*node) {
 	for range 3 {
 		for _, n := range nodes {
 			if n.store != nil && n.monitor != nil {

@@ -55,7 +55,7 @@ func serve(ctx context.Context, host *dragonboat.NodeHost, replica uint64, conn 
 			break // the client has gone
 		}
 		if err := c.begin(call); err != nil {
-			c.answer(call, nil, err)
+			c.respond(call, nil, err)
 		}
 	}
 	for _, q := range c.shards {
@@ -93,7 +93,7 @@ func (c *connection) begin(call front.Frame) error {
 		if leader != c.replica {
 			return errors.Join(fmt.Errorf("node %d still leads", leader), c.host.RequestLeaderTransfer(shard, c.replica))
 		}
-		c.answer(call, nil, nil)
+		c.respond(call, nil, nil)
 		return nil
 	default:
 		return fmt.Errorf("there is no call of kind %d", call.Kind)
@@ -116,19 +116,19 @@ func (c *connection) finish(queue <-chan pending) {
 	for p := range queue {
 		switch result := <-p.state.AppliedC(); {
 		case !result.Completed():
-			c.answer(p.call, nil, fmt.Errorf("not completed (timed out: %t, dropped: %t)", result.Timeout(), result.Dropped()))
+			c.respond(p.call, nil, fmt.Errorf("not completed (timed out: %t, dropped: %t)", result.Timeout(), result.Dropped()))
 		case p.call.Kind == front.Put:
-			c.answer(p.call, nil, nil)
+			c.respond(p.call, nil, nil)
 		default:
 			found, err := c.host.ReadLocalNode(p.state, p.call)
 			body, _ := found.([]byte)
-			c.answer(p.call, body, err)
+			c.respond(p.call, body, err)
 		}
 		p.state.Release()
 	}
 }
 
-func (c *connection) answer(call front.Frame, body []byte, err error) {
+func (c *connection) respond(call front.Frame, body []byte, err error) {
 	call.Kind, call.Body = front.OK, body
 	if err != nil {
 		call.Kind, call.Body = front.Failed, []byte(err.Error())

@@ -230,15 +230,15 @@ func (b *Batch) DeleteSession(shard base.ShardID, id uint64) {
 	b.w.DeleteLocal(k[:])
 }
 
-// PutPart stores a participant record of a cross-shard batch.
-func (b *Batch) PutPart(shard base.ShardID, name layout.PartName, record []byte) {
-	key := layout.PartKey(shard, name)
+// PutParticipant stores a participant record of a cross-shard batch.
+func (b *Batch) PutParticipant(shard base.ShardID, name layout.ParticipantName, record []byte) {
+	key := layout.ParticipantKey(shard, name)
 	b.w.SetRecord(key[:], record)
 }
 
-// DeletePart removes a participant record of a cross-shard batch.
-func (b *Batch) DeletePart(shard base.ShardID, name layout.PartName) {
-	key := layout.PartKey(shard, name)
+// DeleteParticipant removes a participant record of a cross-shard batch.
+func (b *Batch) DeleteParticipant(shard base.ShardID, name layout.ParticipantName) {
+	key := layout.ParticipantKey(shard, name)
 	b.w.DeleteLocal(key[:])
 }
 

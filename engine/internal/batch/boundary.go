@@ -18,8 +18,8 @@ import (
 
 // CreateReplica writes the first state of a replica of a new shard: mark, descriptor, applied, truncated and hard state
 // at InitialIndex and InitialTerm, and the shard's first data with version stamp. Commit it synced.
-func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint64, data []layout.KV) {
-	st := (&SplitRight{Desc: d, Replica: id, Stamp: stamp}).State()
+func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, timestamp uint64, data []layout.KV) {
+	st := (&SplitRight{Desc: d, Replica: id, Timestamp: timestamp}).State()
 	if _, ok := d.Replica(id); !ok || len(st.Applied.Conf.VotersOutgoing) > 0 {
 		b.w.Invalid(fmt.Errorf("create replica %s of %s: the descriptor does not list the replica, or the shard is in joint consensus", id, d))
 		return
@@ -30,7 +30,7 @@ func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint6
 			b.w.Invalid(fmt.Errorf("create %s: the initial key %x is outside the shard's range: %w", d, kv.Key, storeerr.ErrInvalidKey))
 			return
 		}
-		b.Put(kv.Key, layout.ValueHeader{Version: stamp}, kv.Value)
+		b.Put(kv.Key, layout.ValueHeader{Version: timestamp}, kv.Value)
 	}
 }
 
@@ -63,10 +63,10 @@ func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard 
 
 // SplitRight describes a right-hand replica that a split creates on this store.
 type SplitRight struct {
-	Desc    *base.Descriptor
-	Replica base.ReplicaID
-	Stamp   uint64       // inherited from the left shard, so that the versions of each key keep increasing
-	Stats   layout.Stats // its share
+	Desc      *base.Descriptor
+	Replica   base.ReplicaID
+	Timestamp uint64       // inherited from the left shard, so that the versions of each key keep increasing
+	Stats     layout.Stats // its share
 	// EndSince goes into the AppliedState. The rightmost new shard inherits it from the shard that was split.
 	EndSince uint64
 	// Atomic goes into the AppliedState. Only sessions born above its SessionFloor are copied, and no participant records.
@@ -81,7 +81,7 @@ func (r *SplitRight) State() layout.ReplicaState {
 		Shard: r.Desc.Shard, Desc: r.Desc,
 		Mark: layout.ReplicaMark{ReplicaID: r.Replica, NextReplicaID: r.Desc.NextReplicaID},
 		Applied: layout.AppliedState{
-			Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf, Stamp: r.Stamp, Stats: r.Stats, EndSince: r.EndSince,
+			Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf, Timestamp: r.Timestamp, Stats: r.Stats, EndSince: r.EndSince,
 			Atomic: r.Atomic,
 		},
 		Truncated: layout.TruncatedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf},

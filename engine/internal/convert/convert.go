@@ -209,9 +209,9 @@ func (c *Converter) convert(ctx context.Context, f file) error {
 	if c.Encrypted == nil || !layout.IsTable(name) && !c.earlier[f.path] || slices.Contains(c.Scrubber.Known(), name) {
 		return storeerr.ErrCorrupt
 	}
-	room := c.Space.Open()
-	defer room.Release()
-	if err := room.Reserve(freespace.Deferrable, f.bytes+storefs.HeaderLen); err != nil {
+	reservation := c.Space.Open()
+	defer reservation.Release()
+	if err := reservation.Reserve(freespace.Deferrable, f.bytes+storefs.HeaderLen); err != nil {
 		return err
 	}
 	if err := c.Dir.MkdirAll(c.Dir.File(ingest.StagingDir), 0o755); err != nil {
@@ -219,7 +219,7 @@ func (c *Converter) convert(ctx context.Context, f file) error {
 	}
 	copied := c.Dir.PathJoin(c.Dir.File(ingest.StagingDir), copyName)
 	defer func() { _ = c.Dir.Remove(copied) }() // it is gone after a success, and otherwise the next copy replaces it
-	err := c.copy(ctx, f.path, copied, room)
+	err := c.copy(ctx, f.path, copied, reservation)
 	if err == nil && layout.IsTable(name) {
 		began := c.State.Now()
 		err = sst.CheckCopy(ctx, c.Encrypted, copied, name)
@@ -238,7 +238,7 @@ func (c *Converter) convert(ctx context.Context, f file) error {
 }
 
 // copy writes the content of a file to a new one, and syncs that.
-func (c *Converter) copy(ctx context.Context, from, to string, room *freespace.Reservation) (err error) {
+func (c *Converter) copy(ctx context.Context, from, to string, reservation *freespace.Reservation) (err error) {
 	in, err := c.open(from)
 	if err != nil {
 		return err
@@ -251,7 +251,7 @@ func (c *Converter) copy(ctx context.Context, from, to string, room *freespace.R
 	// Sync while writing, or a sync of the write-ahead log would wait for the whole file.
 	out = vfs.NewSyncingFile(out, vfs.SyncingFileOptions{BytesPerSync: pieceBytes})
 	defer func() { err = errors.Join(err, out.Close()) }()
-	buf := make([]byte, min(pieceBytes, room.Left()))
+	buf := make([]byte, min(pieceBytes, reservation.Left()))
 	for ctx.Err() == nil {
 		began := c.State.Now()
 		n, err := in.Read(buf)
@@ -259,7 +259,7 @@ func (c *Converter) copy(ctx context.Context, from, to string, room *freespace.R
 			return out.Sync()
 		}
 		if err == nil {
-			_, err = room.MayWrite(uint64(n))
+			_, err = reservation.MayWrite(uint64(n))
 		}
 		if err == nil {
 			_, err = out.Write(buf[:n])
@@ -267,7 +267,7 @@ func (c *Converter) copy(ctx context.Context, from, to string, room *freespace.R
 		if err != nil {
 			return err
 		}
-		room.Wrote(uint64(n))
+		reservation.Wrote(uint64(n))
 		c.pause(ctx, began)
 	}
 	return ctx.Err()

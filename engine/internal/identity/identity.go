@@ -403,11 +403,11 @@ func cloneRecovery(r *layout.Recovery) *layout.Recovery {
 }
 
 // RaiseTally adds one to the store's own write counter.
-func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
+func (r *Records) RaiseTally(incarnation uint64) (t layout.Tally, err error) {
 	err = r.update("raise the write counter", func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		t = id.TallyOf(id.Store)
-		if n := len(t.Lives); n == 0 || t.Lives[n-1].ID != life {
-			t.Lives = append(slices.Clone(t.Lives[max(0, n+1-layout.MaxLives):]), layout.Life{ID: life, From: t.Count})
+		if n := len(t.Incarnations); n == 0 || t.Incarnations[n-1].ID != incarnation {
+			t.Incarnations = append(slices.Clone(t.Incarnations[max(0, n+1-layout.MaxIncarnations):]), layout.Incarnation{ID: incarnation, From: t.Count})
 		}
 		t.Count++
 		setTally(id, b, t)
@@ -424,7 +424,7 @@ func (r *Records) RecordTally(t layout.Tally) error {
 	defer r.mu.Unlock()
 	id := &r.mu.v
 	switch {
-	case !r.mu.have || t.Store == 0 || t.Store == id.Store || len(t.Lives) > layout.MaxLives:
+	case !r.mu.have || t.Store == 0 || t.Store == id.Store || len(t.Incarnations) > layout.MaxIncarnations:
 		return fmt.Errorf("record the write counter of %s: the record is invalid, or is this store's own", t.Store)
 	case t.Count <= id.TallyOf(t.Store).Count:
 		return nil

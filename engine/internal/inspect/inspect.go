@@ -28,20 +28,20 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// ReplicaLife is the state of a replica, as shown by its records on disk.
-type ReplicaLife uint8
+// ReplicaPhase is the state of a replica, as shown by its records on disk.
+type ReplicaPhase uint8
 
 // The states of a replica that has records.
 const (
-	ReplicaRemoved       ReplicaLife = iota + 1 // only its mark remains, as a tombstone
-	ReplicaUninitialised                        // it has a mark and perhaps a HardState: it may vote, and waits for a Raft snapshot
+	ReplicaRemoved       ReplicaPhase = iota + 1 // only its mark remains, as a tombstone
+	ReplicaUninitialised                         // it has a mark and perhaps a HardState: it may vote, and waits for a Raft snapshot
 	ReplicaInitialised
 	ReplicaUnmarked // it has records but no mark, which never happens in a healthy store
 )
 
 // String returns removed, uninitialised, initialised or unmarked.
-func (l ReplicaLife) String() string {
-	names := map[ReplicaLife]string{
+func (l ReplicaPhase) String() string {
+	names := map[ReplicaPhase]string{
 		ReplicaRemoved: "removed", ReplicaUninitialised: "uninitialised", ReplicaInitialised: "initialised", ReplicaUnmarked: "unmarked",
 	}
 	return cmp.Or(names[l], "unknown")
@@ -49,21 +49,21 @@ func (l ReplicaLife) String() string {
 
 // InspectedReplica describes the records of one shard on the store. A pointer is nil if the record is missing or unreadable.
 type InspectedReplica struct {
-	Shard     base.ShardID
-	Life      ReplicaLife
-	Mark      layout.ReplicaMark
-	Desc      *base.Descriptor
-	Applied   *layout.AppliedState
-	Hard      *raftpb.HardState
-	Truncated *layout.TruncatedState
-	LogFirst  uint64 // index of the first Raft entry, and LogLast of the last; 0 if there is none
-	LogLast   uint64
-	Entries   uint64 // number of entries in the Raft log
-	LogBytes  uint64 // of the entries as stored, exact
-	Sessions  uint64 // client session records
-	Parts     uint64 // participant records of cross-shard batches
-	DataBytes uint64 // estimate of the tables that hold the shard's range
-	Damage    string // why the replica stays stopped until it is replaced; empty if no loss is known
+	Shard        base.ShardID
+	Phase        ReplicaPhase
+	Mark         layout.ReplicaMark
+	Desc         *base.Descriptor
+	Applied      *layout.AppliedState
+	Hard         *raftpb.HardState
+	Truncated    *layout.TruncatedState
+	LogFirst     uint64 // index of the first Raft entry, and LogLast of the last; 0 if there is none
+	LogLast      uint64
+	Entries      uint64 // number of entries in the Raft log
+	LogBytes     uint64 // of the entries as stored, exact
+	Sessions     uint64 // client session records
+	Participants uint64 // participant records of cross-shard batches
+	DataBytes    uint64 // estimate of the tables that hold the shard's range
+	Damage       string // why the replica stays stopped until it is replaced; empty if no loss is known
 }
 
 // Problem is a finding that a healthy store does not have. Shard is 0 if the problem concerns no particular shard.
@@ -191,7 +191,7 @@ func (in *inspector) problem(shard base.ShardID, format string, args ...any) {
 func (in *inspector) replica(shard base.ShardID) *InspectedReplica {
 	r := in.at[shard]
 	if r == nil {
-		r = &InspectedReplica{Shard: shard, Life: ReplicaUnmarked}
+		r = &InspectedReplica{Shard: shard, Phase: ReplicaUnmarked}
 		in.at[shard] = r
 	}
 	return r
@@ -236,9 +236,9 @@ func (in *inspector) spans() {
 		r := in.replica(shard)
 		var err error
 		r.Mark, err = layout.DecodeMark(v)
-		r.Life = ReplicaRemoved
+		r.Phase = ReplicaRemoved
 		if r.Mark.ReplicaID != 0 || err != nil {
-			r.Life = ReplicaUninitialised
+			r.Phase = ReplicaUninitialised
 		}
 		return err
 	})
@@ -264,8 +264,8 @@ func (in *inspector) spans() {
 			in.problem(0, "session: key %x is not a valid key of this span", k)
 			return
 		}
-		if r := in.replica(base.ShardID(layout.U64At(k, 2))); len(k) == layout.PartKeyLen {
-			r.Parts++
+		if r := in.replica(base.ShardID(layout.U64At(k, 2))); len(k) == layout.ParticipantKeyLen {
+			r.Participants++
 		} else {
 			r.Sessions++
 		}
@@ -329,7 +329,7 @@ func (in *inspector) checkReplicas(db *pebble.DB) {
 		r := in.at[shard]
 		in.checkReplica(r)
 		if r.Desc != nil && r.Mark.ReplicaID != 0 {
-			r.Life = ReplicaInitialised
+			r.Phase = ReplicaInitialised
 			live = append(live, r)
 			r.DataBytes = lsm.ApproxBytes(db, r.Desc.Start, r.Desc.End)
 		}
@@ -357,17 +357,17 @@ func (in *inspector) checkReplica(r *InspectedReplica) {
 		return // any other problem follows from the damage
 	}
 	p := func(format string, args ...any) { in.problem(r.Shard, format, args...) }
-	if r.Life == ReplicaRemoved || r.Life == ReplicaUnmarked {
-		if r.Desc != nil || r.Applied != nil || r.Hard != nil || r.Truncated != nil || r.Entries > 0 || r.Sessions+r.Parts > 0 {
+	if r.Phase == ReplicaRemoved || r.Phase == ReplicaUnmarked {
+		if r.Desc != nil || r.Applied != nil || r.Hard != nil || r.Truncated != nil || r.Entries > 0 || r.Sessions+r.Participants > 0 {
 			p("the replica is %s, but has other records: descriptor %t, applied %t, hard %t, truncated %t, %d log entries, %d sessions",
-				r.Life, r.Desc != nil, r.Applied != nil, r.Hard != nil, r.Truncated != nil, r.Entries, r.Sessions+r.Parts)
+				r.Phase, r.Desc != nil, r.Applied != nil, r.Hard != nil, r.Truncated != nil, r.Entries, r.Sessions+r.Participants)
 		}
 		return
 	}
 	if r.Desc == nil { // uninitialised
-		if r.Applied != nil || r.Truncated != nil || r.Entries > 0 || r.Sessions+r.Parts > 0 {
+		if r.Applied != nil || r.Truncated != nil || r.Entries > 0 || r.Sessions+r.Participants > 0 {
 			p("incomplete state: there is no descriptor, but other records exist: applied %t, truncated %t, %d log entries, %d sessions",
-				r.Applied != nil, r.Truncated != nil, r.Entries, r.Sessions+r.Parts)
+				r.Applied != nil, r.Truncated != nil, r.Entries, r.Sessions+r.Participants)
 		}
 		return
 	}

@@ -20,10 +20,10 @@ func TestTheIndexesOfAReplicaMustFitTogether(t *testing.T) {
 		"records are missing":     func(r *InspectedReplica) { r.Hard = nil },
 		"there is no descriptor":  func(r *InspectedReplica) { r.Desc = nil },
 		"replica 3 is not listed": func(r *InspectedReplica) { r.Mark.ReplicaID = 3 },
-		"removed, but has other":  func(r *InspectedReplica) { r.Life = ReplicaRemoved },
+		"removed, but has other":  func(r *InspectedReplica) { r.Phase = ReplicaRemoved },
 	} {
 		r := &InspectedReplica{
-			Shard: 7, Life: ReplicaUninitialised, Mark: layout.ReplicaMark{ReplicaID: 1}, Desc: enginetest.Desc(7, 0, 10),
+			Shard: 7, Phase: ReplicaUninitialised, Mark: layout.ReplicaMark{ReplicaID: 1}, Desc: enginetest.Desc(7, 0, 10),
 			Applied: &layout.AppliedState{Index: 15}, Hard: &raftpb.HardState{Commit: 18}, Truncated: &layout.TruncatedState{Index: 10},
 			LogFirst: 11, LogLast: 20, Entries: 10,
 		}

@@ -332,40 +332,40 @@ func DecodeRecovery(b []byte) (*Recovery, error) {
 type Tally struct {
 	Store base.StoreID
 	Count uint64
-	// Lives lists the latest process runs in which the counter grew, oldest first. For another store it has only the latest run.
-	Lives []Life
+	// Incarnations lists the latest process runs in which the counter grew, oldest first. For another store it has only the latest run.
+	Incarnations []Incarnation
 }
 
-// Life is one process run of a store, during which the write counter grew starting at From.
-type Life struct{ ID, From uint64 }
+// Incarnation is one process run of a store, during which the write counter grew starting at From.
+type Incarnation struct{ ID, From uint64 }
 
 const (
-	tallyFixed = 1 + 8 + 2 + CRCLen
-	lifeLen    = 8 + 8
-	MaxLives   = 64
+	tallyFixed      = 1 + 8 + 2 + CRCLen
+	incarnationLen  = 8 + 8
+	MaxIncarnations = 64
 )
 
 // Has reports whether a store's own counter t includes everything that a peer remembers of it. Counts from before the oldest
 // listed run cannot be checked, and pass.
 func (t *Tally) Has(remembered *Tally) bool {
-	if remembered.Count == 0 || len(remembered.Lives) == 0 {
+	if remembered.Count == 0 || len(remembered.Incarnations) == 0 {
 		return true
 	}
-	id := remembered.Lives[len(remembered.Lives)-1].ID
-	i := slices.IndexFunc(t.Lives, func(l Life) bool { return l.ID == id })
+	id := remembered.Incarnations[len(remembered.Incarnations)-1].ID
+	i := slices.IndexFunc(t.Incarnations, func(l Incarnation) bool { return l.ID == id })
 	switch {
 	case i < 0:
-		return len(t.Lives) >= MaxLives && remembered.Count <= t.Lives[0].From
-	case i+1 < len(t.Lives):
-		return remembered.Count <= t.Lives[i+1].From
+		return len(t.Incarnations) >= MaxIncarnations && remembered.Count <= t.Incarnations[0].From
+	case i+1 < len(t.Incarnations):
+		return remembered.Count <= t.Incarnations[i+1].From
 	}
 	return remembered.Count <= t.Count
 }
 
 func EncodeTally(t *Tally) []byte {
 	b := binary.BigEndian.AppendUint64([]byte{V1}, t.Count)
-	b = binary.BigEndian.AppendUint16(b, uint16(len(t.Lives)))
-	for _, l := range t.Lives {
+	b = binary.BigEndian.AppendUint16(b, uint16(len(t.Incarnations)))
+	for _, l := range t.Incarnations {
 		b = binary.BigEndian.AppendUint64(b, l.ID)
 		b = binary.BigEndian.AppendUint64(b, l.From)
 	}
@@ -380,12 +380,12 @@ func DecodeTally(store base.StoreID, b []byte) (Tally, error) {
 	}
 	t := Tally{Store: store, Count: U64At(body, 1)}
 	n := int(binary.BigEndian.Uint16(body[9:]))
-	if len(body) != tallyFixed-CRCLen+n*lifeLen {
+	if len(body) != tallyFixed-CRCLen+n*incarnationLen {
 		return Tally{}, fmt.Errorf("%s of %s: a length of %d bytes is invalid for %d process runs: %w", what, store, len(b), n, storeerr.ErrCorrupt)
 	}
 	for i := range n {
-		at := tallyFixed - CRCLen + i*lifeLen
-		t.Lives = append(t.Lives, Life{U64At(body, at), U64At(body, at+8)})
+		at := tallyFixed - CRCLen + i*incarnationLen
+		t.Incarnations = append(t.Incarnations, Incarnation{U64At(body, at), U64At(body, at+8)})
 	}
 	return t, nil
 }

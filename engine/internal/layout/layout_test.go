@@ -36,7 +36,7 @@ func truncatedV1(t TruncatedState) []byte {
 // appliedV1 is the first layout of an AppliedState, which is only read any more.
 func appliedV1(a AppliedState) []byte {
 	b := []byte{V1}
-	for _, v := range [...]uint64{a.Index, a.Term, a.Stamp, a.Stats.PutBytes, a.Stats.PutOps, a.Stats.DeleteOps} {
+	for _, v := range [...]uint64{a.Index, a.Term, a.Timestamp, a.Stats.PutBytes, a.Stats.PutOps, a.Stats.DeleteOps} {
 		b = binary.BigEndian.AppendUint64(b, v)
 	}
 	return append(b, enc(confLen(&a.Conf), func(d []byte) { putConf(d, &a.Conf) })...)
@@ -62,11 +62,11 @@ func goldenValues() map[string]struct {
 	hard := raftpb.HardState{Term: 7, Vote: 3, Commit: 0x0102030405060708}
 	trunc, truncV1 := TruncatedState{Index: 11, Term: 6, Conf: goldenConf}, TruncatedState{Index: 11, Term: 6}
 	applied := AppliedState{
-		Index: 0x1112131415161718, Term: 7, Stamp: 0x2122232425262728, Conf: goldenConf,
+		Index: 0x1112131415161718, Term: 7, Timestamp: 0x2122232425262728, Conf: goldenConf,
 		Stats: Stats{PutBytes: 1 << 40, PutOps: 77, DeleteOps: 5},
 	}
 	locking := applied
-	locking.Atomic = Atomic{SessionFloor: 0x71, SealFloor: 0x72, Sessions: 3, Parts: 4}
+	locking.Atomic = Atomic{SessionFloor: 0x71, SealFloor: 0x72, Sessions: 3, Participants: 4}
 	rotating := locking
 	rotating.Atomic.Rotations, rotating.Atomic.Generations = 0x73, 2
 	overtaken := rotating
@@ -80,7 +80,7 @@ func goldenValues() map[string]struct {
 		{ID: 0x61, Shard: 8, Version: 7, Committed: true}, {ID: 0x62, Shard: 9, Version: 8},
 	}
 	merging.MergesForgotten = 5
-	tally := Tally{Store: 9, Count: 0x0102, Lives: []Life{{ID: 0x81828384, From: 3}, {ID: 0x91929394, From: 0x0101}}}
+	tally := Tally{Store: 9, Count: 0x0102, Incarnations: []Incarnation{{ID: 0x81828384, From: 3}, {ID: 0x91929394, From: 0x0101}}}
 	ending := merging
 	ending.EndSince = 0x53
 	sess := Session{ID: 9, Sequence: 0x71, Data: []byte("data")}

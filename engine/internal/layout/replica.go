@@ -45,7 +45,7 @@ type Stats struct {
 type AppliedState struct {
 	Index, Term uint64
 	Conf        raftpb.ConfState // at Index
-	Stamp       uint64           // highest version given to a key of the shard
+	Timestamp   uint64           // highest version given to a key of the shard
 	Stats       Stats
 	Freeze      *Freeze // nil: the shard is not frozen. Never changed, only replaced
 	// Merges lists the latest decided merges into this shard, oldest first. The slice is replaced, never modified.
@@ -66,7 +66,7 @@ type Atomic struct {
 	SessionFloor uint64 // sessions born at or below this timestamp are rejected; their records may be gone
 	SealFloor    uint64 // participants born at or below this timestamp are never prepared
 	Sessions     uint32 // at least the number of session records
-	Parts        uint32 // number of participant records
+	Participants uint32 // number of participant records
 	Rotations    uint32 // how often the generations of request records were rotated; its parity is the current generation
 	Generations  uint8  // a bit for each generation that may have request records
 
@@ -192,20 +192,20 @@ type Session struct {
 }
 
 const (
-	SessionKeyLen   = ShardKeyLen + 8
-	SessionFixedLen = 1 + 8
-	PartKeyLen      = SessionKeyLen + len(PartName{})
+	SessionKeyLen     = ShardKeyLen + 8
+	SessionFixedLen   = 1 + 8
+	ParticipantKeyLen = SessionKeyLen + len(ParticipantName{})
 )
 
-// PartName identifies a participant record within a shard.
-type PartName [18]byte
+// ParticipantName identifies a participant record within a shard.
+type ParticipantName [18]byte
 
 func PutSessionKey(dst []byte, shard base.ShardID, id uint64) {
 	PutShardKey(dst, SpanSession, shard)
 	binary.BigEndian.PutUint64(dst[ShardKeyLen:], id)
 }
 
-func PartKey(shard base.ShardID, name PartName) (k [PartKeyLen]byte) {
+func ParticipantKey(shard base.ShardID, name ParticipantName) (k [ParticipantKeyLen]byte) {
 	PutSessionKey(k[:], shard, 0)
 	copy(k[SessionKeyLen:], name[:])
 	return k
@@ -249,8 +249,8 @@ func DecodeSession(key, value []byte) (Session, error) {
 	return Session{ID: U64At(key, ShardKeyLen), Sequence: U64At(value, 1), Data: value[SessionFixedLen:]}, nil
 }
 
-// PartSpan returns the bounds of a shard's part records.
-func PartSpan(shard base.ShardID) (lo, hi []byte) {
+// ParticipantSpan returns the bounds of a shard's part records.
+func ParticipantSpan(shard base.ShardID) (lo, hi []byte) {
 	lo, hi = make([]byte, SessionKeyLen+1), make([]byte, SessionKeyLen)
 	PutSessionKey(lo, shard, 0)
 	PutSessionKey(hi, shard, 1)

@@ -240,7 +240,7 @@ func AppliedLen(a *AppliedState) int {
 }
 
 func hasAtomic(t *Atomic) bool {
-	return t.SessionFloor|t.SealFloor != 0 || t.Sessions|t.Parts != 0
+	return t.SessionFloor|t.SealFloor != 0 || t.Sessions|t.Participants != 0
 }
 
 func hasRequests(t *Atomic) bool { return t.Rotations != 0 || t.Generations != 0 }
@@ -265,7 +265,7 @@ func PutApplied(dst []byte, a *AppliedState) {
 			at += 8
 		}
 	}
-	put(a.Index, a.Term, a.Stamp, a.Stats.PutBytes, a.Stats.PutOps, a.Stats.DeleteOps)
+	put(a.Index, a.Term, a.Timestamp, a.Stats.PutBytes, a.Stats.PutOps, a.Stats.DeleteOps)
 	parts := &dst[at]
 	*parts = 0
 	at++
@@ -293,7 +293,7 @@ func PutApplied(dst []byte, a *AppliedState) {
 	}
 	if t := &a.Atomic; hasAtomic(t) {
 		*parts |= partAtomic
-		put(t.SessionFloor, t.SealFloor, uint64(t.Sessions)<<32|uint64(t.Parts))
+		put(t.SessionFloor, t.SealFloor, uint64(t.Sessions)<<32|uint64(t.Participants))
 	}
 	if t := &a.Atomic; hasRequests(t) {
 		*parts |= partRequests
@@ -334,7 +334,7 @@ func DecodeApplied(b []byte) (AppliedState, error) {
 		return AppliedState{}, err
 	}
 	a := AppliedState{
-		Index: U64At(b, 1), Term: U64At(b, 9), Stamp: U64At(b, 17),
+		Index: U64At(b, 1), Term: U64At(b, 9), Timestamp: U64At(b, 17),
 		Stats: Stats{PutBytes: U64At(b, 25), PutOps: U64At(b, 33), DeleteOps: U64At(b, 41)},
 	}
 	rest := b[appliedFixedLen:]
@@ -380,7 +380,7 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 			return fail("the counts of sessions and participants are truncated or zero")
 		}
 		counts := U64At(b, 16)
-		a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Parts: uint32(counts)}
+		a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Participants: uint32(counts)}
 		b = b[atomicLen:]
 	}
 	if parts&partRequests != 0 {

@@ -21,7 +21,7 @@ import (
 const (
 	runBytes      = 64 << 10
 	entryOverhead = 56 // bytes of a raftpb.Entry itself
-	minSweep      = 1024
+	minRunsToDrop = 1024
 )
 
 type entryCache struct {
@@ -46,14 +46,14 @@ type cacheRun struct {
 func (c *entryCache) push(r cacheRun) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if n := int64(len(c.mu.runs) - c.mu.head); n > minSweep && c.stale.Load() > n/2 {
-		c.sweepLocked()
+	if n := int64(len(c.mu.runs) - c.mu.head); n > minRunsToDrop && c.stale.Load() > n/2 {
+		c.dropStaleRunsLocked()
 	}
 	c.mu.runs = append(c.mu.runs, r)
 }
 
-// sweepLocked drops the runs that truncations and closed logs have left behind.
-func (c *entryCache) sweepLocked() {
+// dropStaleRunsLocked drops the runs that truncations and closed logs have left behind.
+func (c *entryCache) dropStaleRunsLocked() {
 	kept := c.mu.runs[:0]
 	for _, r := range c.mu.runs[c.mu.head:] {
 		if r.ring.has(r.start) {
@@ -75,7 +75,7 @@ func (c *entryCache) popOldest() (cacheRun, bool) {
 	r := c.mu.runs[c.mu.head]
 	c.mu.runs[c.mu.head] = cacheRun{}
 	c.mu.head++
-	if c.mu.head >= minSweep && c.mu.head > len(c.mu.runs)/2 {
+	if c.mu.head >= minRunsToDrop && c.mu.head > len(c.mu.runs)/2 {
 		n := copy(c.mu.runs, c.mu.runs[c.mu.head:])
 		clear(c.mu.runs[n:])
 		c.mu.runs, c.mu.head = c.mu.runs[:n], 0

@@ -117,12 +117,12 @@ func TestTheCacheEvictsTheOldestRunsOfAllLogsAndKeepsItsBudget(t *testing.T) {
 	if cached(0) != 0 {
 		t.Fatal("catching up filled the cache")
 	}
-	for range 5 * minSweep { // runs left behind by truncations must not pile up
+	for range 5 * minRunsToDrop { // runs left behind by truncations must not pile up
 		app(0)
 		_, last := ls[0].Bounds()
 		e.commit(t, func(b *batch.Batch) { ls[0].Truncate(b, last, 6, raftpb.ConfState{}) })
 	}
-	if n := len(e.cache.mu.runs) - e.cache.mu.head; n > 2*minSweep+2 {
+	if n := len(e.cache.mu.runs) - e.cache.mu.head; n > 2*minRunsToDrop+2 {
 		t.Fatalf("%d runs in the list of an almost empty cache", n)
 	}
 }

@@ -20,7 +20,7 @@ import (
 type Pin struct {
 	pins *Pins
 	it   *pebble.Iterator // of a plain pin; guarded by pins.mu
-	view *View            // of a lasting pin; guarded by pins.mu
+	view *ShardView       // of a lasting pin; guarded by pins.mu
 
 	released, keptMemTables atomic.Bool
 	allowance               atomic.Uint64 // see Hold

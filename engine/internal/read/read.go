@@ -382,25 +382,25 @@ func (i *Iter) Resume(w Work) {
 
 func (i *Iter) at(s pebble.IterValidityState) { i.set(s == pebble.IterValid) }
 
-// Cut reports whether a page stopped because its work was used up, and at which key. Going forward, all keys up to and including
+// StoppedAt reports whether a page stopped because its work was used up, and at which key. Going forward, all keys up to and including
 // that key were visited. In reverse, all keys above it were visited, and the key itself if it was returned. The key is valid
 // until Close.
-func (i *Iter) Cut() (key []byte, ok bool) {
+func (i *Iter) StoppedAt() (key []byte, ok bool) {
 	return i.work.at, i.work.stopped && !i.valid && i.Err() == nil
 }
 
 // scanHead walks towards the first live key of [lo, hi) for scanskip.Heads, and reports whether it stopped early.
-func (r *Reader) scanHead(lo, hi []byte) (cut bool) {
+func (r *Reader) scanHead(lo, hi []byte) (stopped bool) {
 	it, err := r.openHead(lo, hi, Work{Keys: 64 << 10, Time: 20 * time.Millisecond})
 	if err != nil {
 		return false
 	}
-	_, cut = it.Cut()
-	return it.Close() == nil && cut
+	_, stopped = it.StoppedAt()
+	return it.Close() == nil && stopped
 }
 
-// NewStampedPage is a forward NewPage that also reads the AppliedState.Stamp of the shard, from the same state (rule W2).
-func (r *Reader) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *Iter, stamp uint64, err error) {
+// NewTimestampedPage is a forward NewPage that also reads the AppliedState.Timestamp of the shard, from the same state (rule W2).
+func (r *Reader) NewTimestampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *Iter, timestamp uint64, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("page of %s: %w", shard, storeerr.FromPebble(err))
@@ -431,7 +431,7 @@ func (r *Reader) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *I
 	i.it, i.reverse, i.err, i.paged, i.work.current = it, false, nil, true, true
 	i.allow(w)
 	i.at(it.SeekGEWithLimit(lo, i.work.limit[:]))
-	return i, st.Stamp, nil
+	return i, st.Timestamp, nil
 }
 
 // SingleLookups is how many rows are read one by one before an iterator is worth its cost.

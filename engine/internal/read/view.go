@@ -28,14 +28,14 @@ var ErrNoReplica = errors.New("the store has no initialised replica of the shard
 // ErrViewClosed is returned by reads of a view that has been closed, perhaps by a time-out.
 var ErrViewClosed = errors.New("the view is closed")
 
-// View is the state of one shard at one applied index, for Raft snapshots and checksums. It does not see later writes, range
+// ShardView is the state of one shard at one applied index, for Raft snapshots and checksums. It does not see later writes, range
 // deletions or excises (rules W1, W2). It holds disk space that compactions would free, so it should live for minutes, not days.
 // It is safe for concurrent use. Close it before the engine.
 //
 // A View is one of Pebble's EventuallyFileOnlySnapshots. An excise would remove keys from such a snapshot while it still depends
 // on the memtable, and Pebble panics if the snapshot was opened after the excise began. So every excise is announced to Views: no
 // view may be opened over the range meanwhile, and a flush makes the open views independent of the memtable.
-type View struct {
+type ShardView struct {
 	views   *Views
 	shard   base.ShardID      // 0 in a MultiView
 	data    []pebble.KeyRange // ascending
@@ -57,7 +57,7 @@ type Views struct {
 	chunks *chunk.Builder
 	mu     struct {
 		sync.Mutex
-		open    map[*View]struct{}
+		open    map[*ShardView]struct{}
 		excises map[*pebble.KeyRange]struct{}
 	}
 }
@@ -65,18 +65,18 @@ type Views struct {
 // NewViews returns a Views for the database of r. Its views build the chunks of Raft snapshots with chunks.
 func NewViews(r *Reader, chunks *chunk.Builder) *Views {
 	s := &Views{r: r, chunks: chunks}
-	s.mu.open, s.mu.excises = make(map[*View]struct{}), make(map[*pebble.KeyRange]struct{})
+	s.mu.open, s.mu.excises = make(map[*ShardView]struct{}), make(map[*pebble.KeyRange]struct{})
 	return s
 }
 
-// viewTries is how often OpenView starts again when the range moved under it: splits of one shard come seconds apart.
-const viewTries = 10
+// viewAttempts is how often OpenView starts again when the range moved under it: splits of one shard come seconds apart.
+const viewAttempts = 10
 
-// OpenView opens a view of the shard's current state.
-func (s *Views) OpenView(shard base.ShardID) (*View, error) {
-	for range viewTries {
+// OpenShardView opens a view of the shard's current state.
+func (s *Views) OpenShardView(shard base.ShardID) (*ShardView, error) {
+	for range viewAttempts {
 		d, err := descriptorIn(s.r.db, shard)
-		var v *View
+		var v *ShardView
 		if err == nil {
 			v, err = s.open(d)
 		}
@@ -100,7 +100,7 @@ func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 }
 
 // open opens a view over the range of d and reads descriptor and applied state in it.
-func (s *Views) open(d *base.Descriptor) (*View, error) {
+func (s *Views) open(d *base.Descriptor) (*ShardView, error) {
 	spans := make([]pebble.KeyRange, 0, 6)
 	for _, span := range [...]byte{layout.SpanApplied, layout.SpanSession, layout.SpanDesc} { // ascending
 		lo, hi := layout.ShardSpan(span, d.Shard)
@@ -109,7 +109,7 @@ func (s *Views) open(d *base.Descriptor) (*View, error) {
 	for _, span := range layout.RequestSpans(d.Start, d.End) {
 		spans = append(spans, pebble.KeyRange(span))
 	}
-	v := &View{views: s, shard: d.Shard, data: []pebble.KeyRange{{Start: d.Start, End: d.End}}}
+	v := &ShardView{views: s, shard: d.Shard, data: []pebble.KeyRange{{Start: d.Start, End: d.End}}}
 	if err := s.pin(v, spans); err != nil {
 		return nil, err
 	}
@@ -120,11 +120,11 @@ func (s *Views) open(d *base.Descriptor) (*View, error) {
 }
 
 // pin fixes the state of a view's data and of some records, and makes the view known to excises.
-func (s *Views) pin(v *View, records []pebble.KeyRange) error {
+func (s *Views) pin(v *ShardView, records []pebble.KeyRange) error {
 	return s.r.Late.Pinned(v.shard, func() error { return s.add(v, records) })
 }
 
-func (s *Views) add(v *View, records []pebble.KeyRange) error {
+func (s *Views) add(v *ShardView, records []pebble.KeyRange) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for x := range s.mu.excises {
@@ -138,8 +138,8 @@ func (s *Views) add(v *View, records []pebble.KeyRange) error {
 }
 
 // openForPin opens a view of the users' rows, without any record. It returns nil if some of them are being excised.
-func (s *Views) openForPin() *View {
-	v := &View{views: s, data: []pebble.KeyRange{{Start: base.UserStart(), End: base.UserEnd()}}, ofPin: true}
+func (s *Views) openForPin() *ShardView {
+	v := &ShardView{views: s, data: []pebble.KeyRange{{Start: base.UserStart(), End: base.UserEnd()}}, ofPin: true}
 	if s.add(v, nil) != nil {
 		return nil
 	}
@@ -158,11 +158,11 @@ func (s *Views) AnyOpen() bool {
 	return false
 }
 
-func (v *View) overlaps(span pebble.KeyRange) bool {
+func (v *ShardView) overlaps(span pebble.KeyRange) bool {
 	return slices.ContainsFunc(v.data, func(own pebble.KeyRange) bool { return rangesOverlap(own, span) })
 }
 
-func (v *View) load() (err error) {
+func (v *ShardView) load() (err error) {
 	if v.desc, err = descriptorIn(v.es, v.shard); err != nil {
 		return fmt.Errorf("descriptor: %w", err)
 	}
@@ -188,19 +188,19 @@ func descriptorIn(r pebble.Reader, shard base.ShardID) (*base.Descriptor, error)
 }
 
 // Desc returns the shard's descriptor in the view. Do not change it.
-func (v *View) Desc() *base.Descriptor { return v.desc }
+func (v *ShardView) Desc() *base.Descriptor { return v.desc }
 
 // Applied returns the applied state in the view: index, term and configuration of a snapshot made from it. Do not
 // change its lists.
-func (v *View) Applied() layout.AppliedState { return v.applied }
+func (v *ShardView) Applied() layout.AppliedState { return v.applied }
 
 // ApproxBytes returns what the shard's data and request records took on disk when the view was opened; what has not been
 // flushed is not counted.
-func (v *View) ApproxBytes() uint64 { return v.approx }
+func (v *ShardView) ApproxBytes() uint64 { return v.approx }
 
 // NewIter opens an iterator over the routing keys of [lo, hi), which must lie in the shard's range, placed at its first
 // key. The iterator outlives the view.
-func (v *View) NewIter(lo, hi []byte) (*Iter, error) {
+func (v *ShardView) NewIter(lo, hi []byte) (*Iter, error) {
 	if bytes.Compare(lo, v.desc.Start) < 0 || bytes.Compare(hi, v.desc.End) > 0 {
 		return nil, fmt.Errorf("iterator over [%x, %x) in a view of %s: %w", lo, hi, v.desc, storeerr.ErrInvalidKey)
 	}
@@ -216,7 +216,7 @@ func (v *View) NewIter(lo, hi []byte) (*Iter, error) {
 
 // Records calls f for the stored bytes of every session, participant and request record of the shard, in key order. f must not
 // keep them.
-func (v *View) Records(f func(key, value []byte)) error {
+func (v *ShardView) Records(f func(key, value []byte)) error {
 	for _, span := range layout.RecordSpans(v.desc) {
 		if err := v.records(span.Start, span.End, f); err != nil {
 			return err
@@ -225,7 +225,7 @@ func (v *View) Records(f func(key, value []byte)) error {
 	return nil
 }
 
-func (v *View) records(lo, hi []byte, f func(key, value []byte)) error {
+func (v *ShardView) records(lo, hi []byte, f func(key, value []byte)) error {
 	it, err := v.iter(lo, hi)
 	if err != nil {
 		return fmt.Errorf("records in a view of %s: %w", v.shard, err)
@@ -240,11 +240,11 @@ func (v *View) records(lo, hi []byte, f func(key, value []byte)) error {
 }
 
 // iter opens an iterator of Pebble's; it must be closed.
-func (v *View) iter(lo, hi []byte) (*pebble.Iterator, error) {
+func (v *ShardView) iter(lo, hi []byte) (*pebble.Iterator, error) {
 	return v.iterWith(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 }
 
-func (v *View) iterWith(o *pebble.IterOptions) (*pebble.Iterator, error) {
+func (v *ShardView) iterWith(o *pebble.IterOptions) (*pebble.Iterator, error) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	if v.mu.closed {
@@ -255,7 +255,7 @@ func (v *View) iterWith(o *pebble.IterOptions) (*pebble.Iterator, error) {
 }
 
 // Close releases the view. A second call does nothing. Open iterators and chunks are not affected.
-func (v *View) Close() error {
+func (v *ShardView) Close() error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.mu.closed {
@@ -273,7 +273,7 @@ func (v *View) Close() error {
 }
 
 // awaitClose returns at once unless Close, which holds the lock, is in progress.
-func (v *View) awaitClose() {
+func (v *ShardView) awaitClose() {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 }
@@ -283,7 +283,7 @@ func (v *View) awaitClose() {
 // WaitForFileOnlySnapshot returns too early if a view overlapped only commits in flight when it was opened. flushed is nil
 // if no view is open over the range, so that no flush is needed.
 func (s *Views) Announce(span pebble.KeyRange) (flushed, done func()) {
-	var touched []*View
+	var touched []*ShardView
 	s.mu.Lock()
 	s.mu.excises[&span] = struct{}{}
 	for v := range s.mu.open {
@@ -315,21 +315,21 @@ func rangesOverlap(a, b pebble.KeyRange) bool {
 // with the row that takes it to targetBytes of keys and values. next is the key at which the next chunk starts, or nil after the
 // last chunk. Both results are nil if there is no row at or after from, so an empty shard has no chunks. Records come before data,
 // and a chunk stays within one span. Chunk fails with ErrCorrupt if the source cannot be read.
-func (v *View) Chunk(seq uint32, from []byte, targetBytes int) (c *chunk.Chunk, next []byte, err error) {
+func (v *ShardView) Chunk(seq uint32, from []byte, targetBytes int) (c *chunk.Chunk, next []byte, err error) {
 	return v.views.chunks.Build(chunk.Source{Desc: v.desc, ApproxBytes: v.approx, NewIter: v.iter}, seq, from, targetBytes)
 }
 
 // Release lets later chunks reuse the memory of c's table, which must not be used afterwards. Calling it is optional.
-func (v *View) Release(c *chunk.Chunk) { v.views.chunks.Release(c) }
+func (v *ShardView) Release(c *chunk.Chunk) { v.views.chunks.Release(c) }
 
 // MultiView is a consistent view of many shards of a store (rule W1). It costs the same for any number of shards. From the next
 // flush on, it pins all files of the store, not only those of its shards. It is safe for concurrent use. Close it before the
 // engine.
-type MultiView struct{ v *View }
+type MultiView struct{ v *ShardView }
 
 // OpenMultiView opens a view over the ranges of descriptors, and the records of all shards. It fails with ErrViewLost.
 func (s *Views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
-	v, spans := &View{views: s}, make([]wire.Span, len(shards))
+	v, spans := &ShardView{views: s}, make([]wire.Span, len(shards))
 	for i, d := range shards {
 		spans[i] = wire.Span{Start: d.Start, End: d.End}
 	}
@@ -385,9 +385,9 @@ func (m *MultiView) stored(key []byte) (value []byte, err error) {
 	return value, m.v.views.r.valueError(errors.Join(err, it.Close()))
 }
 
-// Part returns a participant record of a shard, or nil.
-func (m *MultiView) Part(shard base.ShardID, name layout.PartName) ([]byte, error) {
-	key := layout.PartKey(shard, name)
+// Participant returns a participant record of a shard, or nil.
+func (m *MultiView) Participant(shard base.ShardID, name layout.ParticipantName) ([]byte, error) {
+	key := layout.ParticipantKey(shard, name)
 	return m.stored(key[:])
 }
 

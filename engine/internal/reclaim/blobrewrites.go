@@ -46,8 +46,8 @@ func (w *BlobRewrites) setSorted(keys lsm.Range) {
 	w.mu.sorted = keys
 }
 
-// Sweeps reports whether a compaction is to copy its values into key order.
-func (w *BlobRewrites) Sweeps(i pebble.CompactionInfo) bool {
+// Repacks reports whether a compaction is to copy its values into key order.
+func (w *BlobRewrites) Repacks(i pebble.CompactionInfo) bool {
 	var keys lsm.Range
 	for _, level := range i.Input {
 		if n := len(level.Tables); level.Level == lsm.LastLevel && n > 0 {

@@ -79,9 +79,9 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 	if err := r.checkCopyOfRank(freespace.Deferrable, need); err != nil {
 		return err
 	}
-	room := r.Space.Open() // the copies go through flushes, which may take nearly all space
-	defer room.Release()
-	if room.Reserve(freespace.Compaction, need) != nil {
+	reservation := r.Space.Open() // the copies go through flushes, which may take nearly all space
+	defer reservation.Release()
+	if reservation.Reserve(freespace.Compaction, need) != nil {
 		return ErrNoSpace
 	}
 	var keys [][]byte
@@ -96,10 +96,10 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 		if len(keys) < moveRows && size < moveBytes {
 			return nil
 		}
-		if _, err := room.MayWrite(uint64(size)); err != nil {
+		if _, err := reservation.MayWrite(uint64(size)); err != nil {
 			return ErrNoSpace
 		}
-		room.Wrote(uint64(size))
+		reservation.Wrote(uint64(size))
 		err := r.Move(ctx, keys)
 		if keys, size = keys[:0], 0; err == nil && !ctxutil.Sleep(ctx, movePause) {
 			err = ctx.Err()
@@ -112,7 +112,7 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 	if err != nil || stuck && !moved {
 		return err
 	}
-	room.Release()
+	reservation.Release()
 	for _, span := range inv.RangesReferringTo(blobs) {
 		if err := r.rewrite(ctx, span, func(t *lsm.Table) bool { return !stuck && t.RefersToAny(blobs) }); err != nil {
 			return err

@@ -39,7 +39,7 @@ type pass struct {
 	*Reclaimer
 	tolerance  tolerance
 	requested  bool
-	sweeps     bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
+	repacks    bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
 	yields     bool // space is not pressing, so it pauses during a census if the governor says so
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 
@@ -74,7 +74,7 @@ func (p *pass) run(ctx context.Context) error {
 	if p.requested { // the flush moves Raft entries into tables, so it comes before the tables are measured
 		err = p.flush()
 	}
-	for n := 0; p.sweeps && n <= len(p.sweeper.edges) && p.sweepBest(ctx, p.usageOf(p.DB.Metrics())); n++ {
+	for n := 0; p.repacks && n <= len(p.repacker.edges) && p.repackBest(ctx, p.usageOf(p.DB.Metrics())); n++ {
 		p.found = true
 	}
 	err = errors.Join(err, p.compactRegions(ctx))
@@ -154,7 +154,7 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 			break
 		}
 		if !p.requested { // a pass can take minutes
-			p.Sweep(ctx)
+			p.Repack(ctx)
 		}
 	}
 	return cmp.Or(failure, ctx.Err())
@@ -244,7 +244,7 @@ func (p *pass) rewriteValues(ctx context.Context) error {
 		return err
 	}
 	p.found = true
-	p.sweeper.left = stripe{} // the rewrites take its garbage
+	p.repacker.left = stripe{} // the rewrites take its garbage
 	// The budget ends the step on a store that makes garbage as fast as it is dropped.
 	p.Rewrites.allow(p.tolerance.values, fileBytes)
 	defer p.Rewrites.allow(0, 0)

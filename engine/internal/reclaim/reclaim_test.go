@@ -64,7 +64,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 	})
 	r.FlushBytes = func() int64 { return r.MemTableBytes }
 	r.Rewrites.Govern(po)
-	jobs := &space.Jobs{Account: r.Space, State: state, Sweeps: r.Rewrites.Sweeps}
+	jobs := &space.Jobs{Account: r.Space, State: state, Repacks: r.Rewrites.Repacks}
 	jobs.Govern(po)
 	po.EventListener = &pebble.EventListener{
 		BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended, CompactionBegin: jobs.CompactionBegan,
@@ -296,9 +296,9 @@ func (r *Reclaimer) copiedBytes() float64 {
 func TestALargeStoreWithoutStripesIsLeftToPasses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newOverwritten(t)
-		r.Sweep(t.Context())
-		if r.copiedBytes() > 0 || r.sweeper.credit >= 0 {
-			t.Fatalf("%.0f bytes were swept, and the credit is %.0f", r.copiedBytes(), r.sweeper.credit)
+		r.Repack(t.Context())
+		if r.copiedBytes() > 0 || r.repacker.credit >= 0 {
+			t.Fatalf("%.0f bytes were swept, and the credit is %.0f", r.copiedBytes(), r.repacker.credit)
 		}
 		r.Poll(t.Context())
 		if u := r.usageOf(r.DB.Metrics()); u.garbage > usualGarbage*u.live {
@@ -307,15 +307,15 @@ func TestALargeStoreWithoutStripesIsLeftToPasses(t *testing.T) {
 	})
 }
 
-func TestASweepResumesWhereAViewHasInterruptedIt(t *testing.T) {
+func TestARepackResumesWhereAViewHasInterruptedIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newOverwritten(t)
 		u := r.usageOf(r.DB.Metrics())
 		u.scale *= stripes
 		check := func(wantDone bool, wantCopied, wantCharged float64) {
 			t.Helper()
-			done := r.sweepBest(t.Context(), u)
-			copied, charged := r.copiedBytes()/u.live, -r.sweeper.credit/u.live
+			done := r.repackBest(t.Context(), u)
+			copied, charged := r.copiedBytes()/u.live, -r.repacker.credit/u.live
 			if done != wantDone || math.Abs(copied-wantCopied) > 0.1 || math.Abs(charged-wantCharged) > 0.1 {
 				t.Fatalf("done: %t; %.2f of the values were copied in all, and %.2f charged now", done, copied, charged)
 			}
@@ -327,7 +327,7 @@ func TestASweepResumesWhereAViewHasInterruptedIt(t *testing.T) {
 	})
 }
 
-func TestOnlyWritesThatOutrunTheSweepsAreADebt(t *testing.T) {
+func TestOnlyWritesThatOutrunTheRepacksAreADebt(t *testing.T) {
 	const gb = 1_000_000_000
 	r := newReclaimer(t)
 	for name, c := range map[string]struct{ garbage, began, want uint64 }{
@@ -339,28 +339,28 @@ func TestOnlyWritesThatOutrunTheSweepsAreADebt(t *testing.T) {
 		var m pebble.Metrics
 		m.Levels[0].BlobBytesFlushed, m.BlobFiles.ReferencedValueSize = 20*gb, 10*gb
 		m.BlobFiles.ValueSize, m.BlobFiles.LiveSize = 10*gb+c.garbage, 10*gb+c.garbage
-		r.sweeper.began.Store(c.began)
+		r.repacker.began.Store(c.began)
 		if got := r.Debt(&m); got != c.want {
 			t.Errorf("%s: the debt is %d, want %d", name, got, c.want)
 		}
 	}
 }
 
-// sweepWhole sweeps a store without edges, as if it were one stripe of a larger store.
-func (r *Reclaimer) sweepWhole(ctx context.Context) bool {
+// repackWhole sweeps a store without edges, as if it were one stripe of a larger store.
+func (r *Reclaimer) repackWhole(ctx context.Context) bool {
 	u := r.usageOf(r.DB.Metrics())
 	u.scale *= stripes
-	return r.sweepBest(ctx, u)
+	return r.repackBest(ctx, u)
 }
 
-func TestASweepFreesTheGarbageOfValuesThatAreInOrder(t *testing.T) {
+func TestARepackFreesTheGarbageOfValuesThatAreInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newReclaimer(t)
 		write(t, r.DB, 60, 4<<10, func(int) bool { return true })
 		settle(t, r.DB)
 		write(t, r.DB, 60, 10, func(i int) bool { return i%2 == 0 }) // adds no blob file
 		settle(t, r.DB)
-		done := r.sweepWhole(t.Context())
+		done := r.repackWhole(t.Context())
 		if u := r.usageOf(r.DB.Metrics()); !done || u.garbage > 0 {
 			t.Errorf("done: %t, with %+v", done, u)
 		}
@@ -371,38 +371,38 @@ func TestASweepFreesTheGarbageOfValuesThatAreInOrder(t *testing.T) {
 func newInterrupted(t *testing.T) *Reclaimer {
 	r := newOverwritten(t)
 	r.ViewsOpen = func() bool { return r.copiedBytes() > 0 }
-	r.sweepWhole(t.Context())
+	r.repackWhole(t.Context())
 	r.ViewsOpen = func() bool { return false }
 	return r
 }
 
-func TestASweepDoesNotResumeAfterAPassHasDoneItsWork(t *testing.T) {
+func TestARepackDoesNotResumeAfterAPassHasDoneItsWork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newInterrupted(t)
 		r.Request()
 		r.Poll(t.Context())
-		if r.sweepWhole(t.Context()) {
+		if r.repackWhole(t.Context()) {
 			t.Error("a store without garbage was swept")
 		}
 	})
 }
 
-func TestASweepThatOutlivesAllBlobFilesCountsAFiniteGain(t *testing.T) {
+func TestARepackThatOutlivesAllBlobFilesCountsAFiniteGain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newInterrupted(t)
 		write(t, r.DB, 60, 10, func(int) bool { return true })
 		settle(t, r.DB)
-		r.sweepWhole(t.Context())
+		r.repackWhole(t.Context())
 		if got := testutil.Value(t, r.Reclaimed); got > 1<<20 {
 			t.Errorf("%g bytes were reclaimed", got)
 		}
 	})
 }
 
-func TestTheSweepsOfAPassAreCountedOnce(t *testing.T) {
+func TestTheRepacksOfAPassAreCountedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newOverwritten(t)
-		r.MemTableBytes, r.sweeper.swept = 1<<20, true
+		r.MemTableBytes, r.repacker.repacked = 1<<20, true
 		r.UsedBytes = func() uint64 { return r.DB.Metrics().BlobFiles.LiveSize }
 		before := r.UsedBytes()
 		r.Poll(t.Context())
@@ -415,17 +415,17 @@ func TestTheSweepsOfAPassAreCountedOnce(t *testing.T) {
 	})
 }
 
-func TestAPassGetsItsTurnRightAfterASweep(t *testing.T) {
+func TestAPassGetsItsTurnRightAfterARepack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newInterrupted(t)
 		time.Sleep(MaxInterval)
-		r.sweeper.credit = 0
+		r.repacker.credit = 0
 		r.NoteFlush()
 		ctx, cancel := context.WithTimeout(t.Context(), Tick/5)
 		defer cancel()
 		r.Run(ctx)
-		if r.sweeper.ended == 0 || r.loop.ended == 0 {
-			t.Errorf("before the first tick, a sweep has run: %t, and a pass: %t", r.sweeper.ended > 0, r.loop.ended > 0)
+		if r.repacker.ended == 0 || r.loop.ended == 0 {
+			t.Errorf("before the first tick, a sweep has run: %t, and a pass: %t", r.repacker.ended > 0, r.loop.ended > 0)
 		}
 	})
 }
@@ -433,7 +433,7 @@ func TestAPassGetsItsTurnRightAfterASweep(t *testing.T) {
 func TestWritesDoNotWaitForARequestedPass(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newOverwritten(t)
-		r.sweeper.began.Store(1)
+		r.repacker.began.Store(1)
 		before := r.Debt(r.DB.Metrics())
 		during := before
 		r.Space.Unpin = func() { during = r.Debt(r.DB.Metrics()) }

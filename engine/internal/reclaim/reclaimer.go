@@ -8,7 +8,7 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
-// Between passes, sweeps bound the garbage that overwrites leave in blob files (sweep.go), values that are often
+// Between passes, sweeps bound the garbage that overwrites leave in blob files (repack.go), values that are often
 // scanned are copied into key order (scanned.go), and small files are merged (smallfiles.go).
 //
 // The Reclaimer keeps only the edges of its stripes on disk. It makes one pass after each start, and further passes only after writes.
@@ -138,7 +138,7 @@ type Reclaimer struct {
 	ingests    sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
 	lines      eventlog.Limiter
 	budget     uint64 // censusBudget; tests lower it
-	sweeper    sweeper
+	repacker   repacker
 	scans      scans
 
 	mu struct {
@@ -165,7 +165,7 @@ type Reclaimer struct {
 // New returns a Reclaimer that is not running yet.
 func New(cfg Config) *Reclaimer {
 	r := &Reclaimer{Config: cfg, wake: make(chan struct{}, 1), compacted: make(chan struct{}, 1), budget: censusBudget}
-	r.sweeper.wake = make(chan struct{}, 1)
+	r.repacker.wake = make(chan struct{}, 1)
 	r.Rewrites.damage = cfg.Damage
 	r.written.Store(true) // an earlier process run may have left garbage
 	return r
@@ -230,8 +230,8 @@ func (r *Reclaimer) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
-		case <-r.sweeper.wake:
-			if r.Sweep(ctx) { // passes get their turn under overload too
+		case <-r.repacker.wake:
+			if r.Repack(ctx) { // passes get their turn under overload too
 				r.Poll(ctx)
 			}
 			r.mergeNewFiles(ctx)
@@ -266,7 +266,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	switch {
 	case p.requested:
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
-		r.sweeper.began.Store(0) // this pass makes no sweeps, so writes must not wait for them
+		r.repacker.began.Store(0) // this pass makes no sweeps, so writes must not wait for them
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
@@ -276,11 +276,11 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	case now-l.ended < MaxInterval:
 		return
 	}
-	if r.sweeper.swept && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
+	if r.repacker.repacked && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
 		// The sweeps are about to drop ordinary amounts of garbage anyway.
 		p.tolerance.keys, p.tolerance.values = usualGarbage, usualGarbage/(1+usualGarbage)
 	}
-	p.sweeps = r.sweeper.swept && quiet && !p.requested
+	p.repacks = r.repacker.repacked && quiet && !p.requested
 	if !l.changed && !p.requested {
 		p.regions = l.left
 	} else {
@@ -295,7 +295,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	defer r.sparing.Store(false)
 
 	before := r.UsedBytes()
-	r.sweeper.freed = 0
+	r.repacker.freed = 0
 	compactions := r.DB.Metrics().Compact.Count
 	err := p.run(ctx)
 	if p.requested && errors.Is(err, errReadersKeepFiles) && p.awaitReaders(ctx) {
@@ -305,7 +305,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
 	l.ended, l.room = r.State.Now(), r.room()
-	l.flushed, r.sweeper.swept = r.usageOf(r.DB.Metrics()).flushed, false
+	l.flushed, r.repacker.repacked = r.usageOf(r.DB.Metrics()).flushed, false
 	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
 	if p.large {
 		l.due = l.ended + MaxInterval // every pass over a large store flushes
@@ -319,7 +319,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		return
 	}
 	if after := r.UsedBytes(); p.found && after < before {
-		r.Reclaimed.Add(max(float64(before-after)-r.sweeper.freed, 0))
+		r.Reclaimed.Add(max(float64(before-after)-r.repacker.freed, 0))
 		r.Events.Log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
 			slog.Duration("took", l.ended-now))
 	}
@@ -331,7 +331,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 // overdue reports whether the writes since the last pass have left garbage that sweeps do not remove.
 func (r *Reclaimer) overdue() bool {
 	u := r.usageOf(r.DB.Metrics())
-	written := float64(u.flushed-max(r.loop.flushed, r.sweeper.ended)) * u.expansion
+	written := float64(u.flushed-max(r.loop.flushed, r.repacker.ended)) * u.expansion
 	return u.garbage > overdueFrom*u.scale && written > u.scale/4 && !r.ViewsOpen()
 }
 

@@ -87,7 +87,7 @@ func (r *Reclaimer) mergeNewFiles(ctx context.Context) {
 }
 
 // mergeFiles sorts the crowded regions, and reports whether it has sorted any. If sweeps is set, they get their turns in between.
-func (r *Reclaimer) mergeFiles(ctx context.Context, sweeps bool) (merged bool) {
+func (r *Reclaimer) mergeFiles(ctx context.Context, repacks bool) (merged bool) {
 	if !r.maySort(ctx) {
 		r.loop.files = 0 // the next tick tries again
 		return false
@@ -111,8 +111,8 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, sweeps bool) (merged bool) {
 				merged = true
 				r.NoteWrite() // the old copies in larger files are garbage now
 			}
-			if sweeps {
-				r.Sweep(ctx)
+			if repacks {
+				r.Repack(ctx)
 			}
 		}
 		crowded, small = r.findCrowded()

@@ -28,7 +28,7 @@ import (
 
 // planCuts keeps the stripes even, and decides whether new files end at their edges.
 func (r *Reclaimer) planCuts(ctx context.Context, u usage, files int64) {
-	s := &r.sweeper
+	s := &r.repacker
 	if u.live < float64(stripedFrom*r.MemTableBytes) {
 		s.cuts.Store(nil)
 		return
@@ -38,7 +38,7 @@ func (r *Reclaimer) planCuts(ctx context.Context, u usage, files int64) {
 		before := s.encode()
 		if s.checked.live > 0 {
 			grown := u.live - s.checked.live
-			s.overwritten = written-grown > sweepFrom*grown
+			s.overwritten = written-grown > repackFrom*grown
 		}
 		s.edges = s.edges.adjusted(ctx, r.DB)
 		s.checked = u
@@ -46,14 +46,14 @@ func (r *Reclaimer) planCuts(ctx context.Context, u usage, files int64) {
 			r.saveStripes()
 		}
 	}
-	r.setCuts(files, s.overwritten || u.garbage >= sweepFrom*u.scale)
+	r.setCuts(files, s.overwritten || u.garbage >= repackFrom*u.scale)
 }
 
-func (r *Reclaimer) setCuts(files int64, sweepsAreComing bool) {
-	if sweepsAreComing || files < r.MostBlobFiles() {
-		r.sweeper.cuts.Store(new(r.sweeper.edges.withKeyspaceTables()))
+func (r *Reclaimer) setCuts(files int64, repacksAreComing bool) {
+	if repacksAreComing || files < r.MostBlobFiles() {
+		r.repacker.cuts.Store(new(r.repacker.edges.withKeyspaceTables()))
 	} else {
-		r.sweeper.cuts.Store(nil)
+		r.repacker.cuts.Store(nil)
 	}
 }
 
@@ -61,13 +61,13 @@ func (r *Reclaimer) setCuts(files int64, sweepsAreComing bool) {
 func (r *Reclaimer) LoadStripes(files int) {
 	b, err := storefs.ReadFile(r.Unguarded, r.Dir.File(layout.StripesName))
 	if err == nil {
-		err = r.sweeper.decode(b)
+		err = r.repacker.decode(b)
 	}
 	if storefs.IgnoreMissing(err) != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "cannot read the STRIPES file; the store will write a new one", err)
 	}
-	r.sweeper.saved = err == nil
-	r.setCuts(int64(files), r.sweeper.overwritten)
+	r.repacker.saved = err == nil
+	r.setCuts(int64(files), r.repacker.overwritten)
 }
 
 // saveStripes replaces the file. After a failure, the next check of the edges tries again.
@@ -76,17 +76,17 @@ func (r *Reclaimer) saveStripes() {
 		return
 	}
 	path := r.Dir.File(layout.StripesName)
-	err := storefs.WriteFile(r.Unguarded, path+".tmp", r.sweeper.encode())
+	err := storefs.WriteFile(r.Unguarded, path+".tmp", r.repacker.encode())
 	if err == nil {
 		err = r.Unguarded.Rename(path+".tmp", path) // the next flush syncs the directory
 	}
 	if err != nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "cannot write the STRIPES file; the store will try again", err)
 	}
-	r.sweeper.saved = err == nil
+	r.repacker.saved = err == nil
 }
 
-func (s *sweeper) encode() []byte {
+func (s *repacker) encode() []byte {
 	b := []byte{layout.V1, 0}
 	if s.overwritten {
 		b[1] = 1
@@ -101,7 +101,7 @@ func (s *sweeper) encode() []byte {
 var errBadStripes = errors.New("the file is damaged, or has a newer format")
 
 // decode changes nothing if it fails.
-func (s *sweeper) decode(b []byte) error {
+func (s *repacker) decode(b []byte) error {
 	const header = 2
 	end := len(b) - layout.CRCLen
 	if end < header || b[0] != layout.V1 || binary.BigEndian.Uint32(b[end:]) != layout.Checksum(b[:end]) {
@@ -125,7 +125,7 @@ func (r *Reclaimer) CutAtStripes(po *pebble.Options) {
 	usual := po.Experimental.SpanPolicyFunc
 	po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {
 		policy, end, err := usual(start)
-		for _, cuts := range []*edges{r.sweeper.cuts.Load(), r.sweeper.step.Load()} {
+		for _, cuts := range []*edges{r.repacker.cuts.Load(), r.repacker.step.Load()} {
 			if cuts == nil {
 				continue
 			}

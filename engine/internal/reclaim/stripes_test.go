@@ -10,8 +10,8 @@ import (
 )
 
 func TestTheFileOfStripesKeepsItsBytesAndShowsAnyDamage(t *testing.T) {
-	written := &sweeper{edges: edges{[]byte("a"), []byte("bc")}, overwritten: true}
-	b, read := written.encode(), &sweeper{}
+	written := &repacker{edges: edges{[]byte("a"), []byte("bc")}, overwritten: true}
+	b, read := written.encode(), &repacker{}
 	if got := hex.EncodeToString(b); got != "010101610262633ffa84b7" {
 		t.Errorf("the file has %s", got)
 	}
@@ -40,7 +40,7 @@ func TestAStoreWithManyFilesIsCutOnlyWhileItIsOverwritten(t *testing.T) {
 		r.planCuts(t.Context(), u, 10_000)
 		restarted := New(r.Config)
 		restarted.LoadStripes(10_000)
-		cut, cutAfterRestart := r.sweeper.cuts.Load() != nil, restarted.sweeper.cuts.Load() != nil
+		cut, cutAfterRestart := r.repacker.cuts.Load() != nil, restarted.repacker.cuts.Load() != nil
 		if cut != step.cut || cutAfterRestart != step.cut {
 			t.Errorf("%+v: cut: %t, and after a restart: %t", step, cut, cutAfterRestart)
 		}
@@ -67,9 +67,9 @@ func TestCompactionsPostponeCopiesWhileThereIsTooMuchGarbage(t *testing.T) {
 func TestFilesEndAtTheTablesOfAKeyspaceThatHasAnEdge(t *testing.T) {
 	const rows = "\x02_etcd/a/01234567/"
 	r := newReclaimer(t)
-	r.sweeper.edges = edges{[]byte("\x02_etcd/-/a"), []byte(rows + "v1"), []byte(rows + "v2"), []byte("\x02user/1/key")}
+	r.repacker.edges = edges{[]byte("\x02_etcd/-/a"), []byte(rows + "v1"), []byte(rows + "v2"), []byte("\x02user/1/key")}
 	r.setCuts(0, true)
-	got := bytes.ReplaceAll(bytes.Join(*r.sweeper.cuts.Load(), []byte(" ")), []byte(rows), nil)
+	got := bytes.ReplaceAll(bytes.Join(*r.repacker.cuts.Load(), []byte(" ")), []byte(rows), nil)
 	if string(got) != "\x02_etcd/-/a c v v1 v2 x y \x02user/1/key" {
 		t.Errorf("files end at %q", got)
 	}

@@ -73,9 +73,9 @@ func Session(db *pebble.DB, shard base.ShardID, id uint64) (s layout.Session, ok
 	return s, ok, nil
 }
 
-// Parts reads the participant records of a shard, by name.
-func Parts(db *pebble.DB, shard base.ShardID) (out [][]byte, err error) {
-	lo, hi := layout.PartSpan(shard)
+// Participants reads the participant records of a shard, by name.
+func Participants(db *pebble.DB, shard base.ShardID) (out [][]byte, err error) {
+	lo, hi := layout.ParticipantSpan(shard)
 	err = eachRecord(db, shard, lo, hi, func(_, value []byte) error {
 		out = append(out, bytes.Clone(value))
 		return nil
@@ -231,11 +231,11 @@ func ScanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) 
 // EachSession calls f for every session record of a shard; f must not keep its arguments.
 func EachSession(db *pebble.DB, shard base.ShardID, f func(key, value []byte) error) error {
 	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
-	partsLo, partsHi := layout.PartSpan(shard) // skipped, because every cross-shard batch leaves a tombstone there
-	if err := eachRecord(db, shard, lo, partsLo, f); err != nil {
+	participantsLo, participantsHi := layout.ParticipantSpan(shard) // skipped, because every cross-shard batch leaves a tombstone there
+	if err := eachRecord(db, shard, lo, participantsLo, f); err != nil {
 		return err
 	}
-	return eachRecord(db, shard, partsHi, hi, f)
+	return eachRecord(db, shard, participantsHi, hi, f)
 }
 
 func eachRecord(db *pebble.DB, shard base.ShardID, lo, hi []byte, f func(key, value []byte) error) error {

@@ -193,7 +193,7 @@ func (s *salvager) checkReplica(r pebble.Reader, d *base.Descriptor, last uint64
 	if last > applied.Index || last == 0 && finds(layout.LogKey(d.Shard, applied.Index+1), layout.LogKey(d.Shard, applied.Index+2)) {
 		s.lose(d.Start, d.End, "%s had not applied its latest Raft entries, so their writes are missing", d.Shard)
 	}
-	if applied.Atomic.Parts > 0 {
+	if applied.Atomic.Participants > 0 {
 		s.lose(d.Start, d.End, "%s took part in unfinished batches over several shards, so their writes may be missing", d.Shard)
 	}
 	if finds(layout.StateKey(d.Shard, layout.RaftTruncated), lsm.KeyAfter(layout.StateKey(d.Shard, layout.RaftTruncated))) {

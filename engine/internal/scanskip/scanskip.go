@@ -240,7 +240,7 @@ func (g *Gaps) Len() (known, watches int) {
 type Heads struct {
 	gaps  *Gaps
 	state *lifecycle.State
-	scan  func(lo, hi []byte) (cut bool)
+	scan  func(lo, hi []byte) (stopped bool)
 
 	deleted atomic.Int64 // keys deleted since the last background scan
 	running atomic.Bool
@@ -254,7 +254,7 @@ type Heads struct {
 
 // NewHeads returns a Heads that learns gaps by calling scan. scan walks a bounded distance towards the first live key of
 // [lo, hi), and reports whether it stopped before it found one.
-func NewHeads(gaps *Gaps, state *lifecycle.State, scan func(lo, hi []byte) (cut bool)) *Heads {
+func NewHeads(gaps *Gaps, state *lifecycle.State, scan func(lo, hi []byte) (stopped bool)) *Heads {
 	return &Heads{gaps: gaps, state: state, scan: scan}
 }
 

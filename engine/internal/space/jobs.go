@@ -41,7 +41,7 @@ type Jobs struct {
 	Account   *freespace.Account
 	State     *lifecycle.State
 	Inventory func(tables map[uint64]bool) *lsm.Inventory // nil unless the store is open
-	Sweeps    func(pebble.CompactionInfo) bool            // reports whether a compaction is to copy its values at any depth
+	Repacks   func(pebble.CompactionInfo) bool            // reports whether a compaction is to copy its values at any depth
 	Awaited   func() bool                                 // reports whether a pass waits for a compaction whose live rows fit
 	Copied    func()                                      // called when a compaction has made garbage by copying values; must not block
 	RetryWait time.Duration                               // delays the compaction after a failed one, because Pebble may retry at once
@@ -56,17 +56,17 @@ type Jobs struct {
 }
 
 const (
-	// sweepLimit makes a compaction copy its values. With 1, values that are in order would keep their garbage. Pebble calls 0
+	// repackLimit makes a compaction copy its values. With 1, values that are in order would keep their garbage. Pebble calls 0
 	// invalid, but checks that only when it opens.
-	sweepLimit = 0
-	noLimit    = math.MaxInt32
+	repackLimit = 0
+	noLimit     = math.MaxInt32
 )
 
 type job struct {
-	rank   freespace.Rank
-	bytes  uint64          // of the input, without the values that tables refer to
-	tables map[uint64]bool // the IDs of the input; nil unless the job is a compaction
-	sweeps bool
+	rank    freespace.Rank
+	bytes   uint64          // of the input, without the values that tables refer to
+	tables  map[uint64]bool // the IDs of the input; nil unless the job is a compaction
+	repacks bool
 
 	// Guarded by the lock of Jobs.
 	limit   int      // the lowest depth limit that the job may have been given
@@ -91,7 +91,7 @@ func (s *Jobs) RewriteBegan(i pebble.BlobFileRewriteInfo) {
 
 // CompactionBegan handles Pebble's CompactionBegin event.
 func (s *Jobs) CompactionBegan(i pebble.CompactionInfo) {
-	j := &job{rank: freespace.Compaction, tables: make(map[uint64]bool), sweeps: s.Sweeps(i)}
+	j := &job{rank: freespace.Compaction, tables: make(map[uint64]bool), repacks: s.Repacks(i)}
 	for _, level := range i.Input {
 		for _, t := range level.Tables {
 			j.bytes += t.Size
@@ -154,8 +154,8 @@ func (s *Jobs) depthLimit(limit int) int {
 	}
 	forced := false
 	for _, j := range s.mu.running {
-		if j.sweeps && j.starting() && now >= s.mu.copyAt[freespace.Deferrable] {
-			limit, forced = sweepLimit, true
+		if j.repacks && j.starting() && now >= s.mu.copyAt[freespace.Deferrable] {
+			limit, forced = repackLimit, true
 		}
 	}
 	for _, j := range s.mu.running {
@@ -197,7 +197,7 @@ func (s *Jobs) reserveValues(j *job) error {
 	switch {
 	case j.limit == noLimit:
 		return nil
-	case j.forced && !j.sweeps: // it has started together with a sweep
+	case j.forced && !j.repacks: // it has started together with a sweep
 		s.pause() // or the two would start together again
 		return pebble.ErrCancelledCompaction
 	case j.forced:

@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/freespace"
 )
 
-const usualLimit, sweepID = 100, 7
+const usualLimit, repackID = 100, 7
 
 // newJobs returns Jobs on a disk with 1 GiB free, where the tables of each compaction have so many values and are too deep.
 func newJobs(valueBytes uint64) *Jobs {
@@ -24,7 +24,7 @@ func newJobs(valueBytes uint64) *Jobs {
 			Replaced: func() uint64 { return 0 },
 		},
 		State: lifecycle.New(nil), Copied: func() {}, RetryWait: time.Second,
-		Sweeps: func(i pebble.CompactionInfo) bool { return i.JobID == sweepID },
+		Repacks: func(i pebble.CompactionInfo) bool { return i.JobID == repackID },
 		Inventory: func(map[uint64]bool) *lsm.Inventory {
 			return &lsm.Inventory{Tables: []lsm.Table{{ValueBytes: valueBytes, BlobDepth: usualLimit + 1}}}
 		},
@@ -34,7 +34,7 @@ func newJobs(valueBytes uint64) *Jobs {
 }
 
 func TestValuesThatDoNotFitCancelTheirCompactionAndLiftTheLimitForAWhile(t *testing.T) {
-	for _, id := range []int{1, sweepID} {
+	for _, id := range []int{1, repackID} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newJobs(2 << 30)
 			attempt := func() (limit int, err error) {
@@ -48,8 +48,8 @@ func TestValuesThatDoNotFitCancelTheirCompactionAndLiftTheLimitForAWhile(t *test
 				return limit, err
 			}
 			want := []int{usualLimit, noLimit}
-			if id == sweepID {
-				want = []int{sweepLimit, usualLimit, noLimit}
+			if id == repackID {
+				want = []int{repackLimit, usualLimit, noLimit}
 			}
 			for range 2 {
 				for _, want := range want {
@@ -63,15 +63,15 @@ func TestValuesThatDoNotFitCancelTheirCompactionAndLiftTheLimitForAWhile(t *test
 	}
 }
 
-func TestOfTwoCompactionsThatStartTogetherOnlyTheSweepCopies(t *testing.T) {
+func TestOfTwoCompactionsThatStartTogetherOnlyTheRepackCopies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newJobs(1 << 20)
 		s.CompactionBegan(pebble.CompactionInfo{JobID: 1})
-		s.CompactionBegan(pebble.CompactionInfo{JobID: sweepID})
+		s.CompactionBegan(pebble.CompactionInfo{JobID: repackID})
 		during := s.depthLimit(usualLimit)
-		s.FileCreated(sweepID, "2.sst")
+		s.FileCreated(repackID, "2.sst")
 		s.FileCreated(1, "1.sst")
-		if after := s.depthLimit(usualLimit); during != sweepLimit || after != usualLimit {
+		if after := s.depthLimit(usualLimit); during != repackLimit || after != usualLimit {
 			t.Errorf("the limit is %d while the sweep starts, and then %d", during, after)
 		}
 		if err := s.Charge("1.sst", 1); !errors.Is(err, pebble.ErrCancelledCompaction) {

@@ -135,9 +135,9 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 		return err
 	}
 	defer t.Quota.Release(size)
-	room := t.Space.Open()
-	defer room.Release()
-	if err := room.Reserve(freespace.Deferrable, size); err != nil {
+	reservation := t.Space.Open()
+	defer reservation.Release()
+	if err := reservation.Reserve(freespace.Deferrable, size); err != nil {
 		return noRoom(err)
 	}
 	t.mu.Lock()
@@ -149,7 +149,7 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 	t.mu.Unlock()
 
 	dir := t.Dir.PathJoin(t.Dir.File(ingest.StagingDir), fmt.Sprintf("rows-%d-%x", set.Shard, set.ID))
-	s, err := t.write(dir, set, room, fill)
+	s, err := t.write(dir, set, reservation, fill)
 	if err == nil && s.tables > 0 {
 		err = t.keep(dir, s)
 	}
@@ -179,7 +179,7 @@ func (t *Store) newWriter(dir string) *ingest.Writer {
 }
 
 // write writes the tables of a set into dir.
-func (t *Store) write(dir string, set TableSet, room *freespace.Reservation, fill func(add RowFunc) error) (stagedSet, error) {
+func (t *Store) write(dir string, set TableSet, reservation *freespace.Reservation, fill func(add RowFunc) error) (stagedSet, error) {
 	s, w := stagedSet{TableSet: set}, t.newWriter(dir)
 	if err := t.Dir.MkdirAll(dir, 0o755); err != nil {
 		return s, err
@@ -190,7 +190,7 @@ func (t *Store) write(dir string, set TableSet, room *freespace.Reservation, fil
 			return fmt.Errorf("stage %x: %w", key, storeerr.ErrInvalidKey)
 		}
 		if !w.InTable() {
-			if err := t.checkSpace(w, room); err != nil {
+			if err := t.checkSpace(w, reservation); err != nil {
 				return err
 			}
 		}
@@ -206,18 +206,18 @@ func (t *Store) write(dir string, set TableSet, room *freespace.Reservation, fil
 }
 
 // checkSpace is called before each table. It deducts the previous table from the reservation, and checks that the rest still fits.
-func (t *Store) checkSpace(w *ingest.Writer, room *freespace.Reservation) error {
+func (t *Store) checkSpace(w *ingest.Writer, reservation *freespace.Reservation) error {
 	if n := len(w.Files); n > 0 {
 		info, err := t.Dir.Stat(w.Files[n-1])
 		if err != nil {
 			return err
 		}
-		room.Wrote(uint64(info.Size()))
+		reservation.Wrote(uint64(info.Size()))
 	}
-	if _, err := room.MayWrite(room.Left()); err == nil && room.Left() > 0 {
+	if _, err := reservation.MayWrite(reservation.Left()); err == nil && reservation.Left() > 0 {
 		return nil
 	}
-	return room.Reserve(freespace.Deferrable, room.Left()) // the set is larger than expected, or the disk has filled up
+	return reservation.Reserve(freespace.Deferrable, reservation.Left()) // the set is larger than expected, or the disk has filled up
 }
 
 // keep moves a set from dir to its durable place.

@@ -337,7 +337,7 @@ func (n *Net) deliver(limit time.Duration) bool {
 	switch {
 	case node == nil:
 	case first.live != nil:
-		node.handler.Liveness(first.link.from, first.life, first.live)
+		node.handler.Liveness(first.link.from, first.incarnation, first.live)
 	case first.report():
 		node.handler.Unreachable(first.msg.Shard, first.msg.From, first.msg.To)
 	default:
@@ -355,7 +355,7 @@ func (d *Node) SendLiveness(to base.StoreID, payload []byte) {
 	if n.mu.nodes[d.store] != d {
 		return // crashed
 	}
-	e := &event{link: link{d.store, to}, live: append([]byte{}, payload...), life: d.incarnation}
+	e := &event{link: link{d.store, to}, live: append([]byte{}, payload...), incarnation: d.incarnation}
 	s, f := n.linkLocked(e.link), n.mu.faults
 	if len(payload) > transport.MaxLiveness {
 		n.traceLocked("drop", e)
@@ -456,12 +456,12 @@ func (s *linkState) delay(f Faults) time.Duration {
 
 // event is one delivery under way: of a message (frame), of a liveness body (live), or of a report of unreachability.
 type event struct {
-	at    time.Duration
-	link  link
-	frame []byte
-	live  []byte               // not nil for liveness, though it may be empty
-	life  uint64               // with live: the sender's incarnation
-	msg   raftwire.RaftMessage // as it was sent: for the trace only
+	at          time.Duration
+	link        link
+	frame       []byte
+	live        []byte               // not nil for liveness, though it may be empty
+	incarnation uint64               // with live: the sender's incarnation
+	msg         raftwire.RaftMessage // as it was sent: for the trace only
 }
 
 // report says that the event goes back to the sender of what was lost.

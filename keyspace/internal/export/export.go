@@ -24,7 +24,7 @@ import (
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/internal/versions"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 // etcd stores and hashes its records in the order of their positions, but the current rows are in the order of their keys. An export
@@ -63,7 +63,7 @@ type Config struct {
 
 	Memory         *budget.Account
 	Limit          *Limit // shared by all keyspaces of the node
-	NewScratchFile func() (spill.ScratchFile, error)
+	NewScratchFile func() (spool.ScratchFile, error)
 }
 
 // Exporter computes the snapshots and hashes of one keyspace. It is safe for concurrent use.
@@ -84,7 +84,7 @@ func (e *Exporter) run(ctx context.Context, h *rows.Head, f func(*export) error)
 	}
 	memory := budget.Reservation{Owner: budget.OwnerOf(ctx)}
 	defer memory.Release()
-	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: spill.Sorter{
+	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: spool.Sorter{
 		Compare:     func(a, b *rows.Entry) int { return a.At.Compare(b.At) },
 		MemoryBytes: int(min(e.cfg.Memory.Limit()/8, maxSortBytes)), Create: e.cfg.NewScratchFile,
 		Reserve: func(bytes int) error { return memory.Take(e.cfg.Memory, bytes) },
@@ -98,7 +98,7 @@ type export struct {
 	ctx  context.Context
 	cfg  *Config
 	head *rows.Head
-	keys spill.Sorter
+	keys spool.Sorter
 }
 
 // eachKey calls visit with the keys that exist at a revision, until visit returns false. If a key has changed since, its entry may
@@ -225,7 +225,7 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 	if err != nil {
 		return err
 	}
-	if h.Floor() > rev || h.Swept.Compare(rows.Position{Rev: from}) > 0 {
+	if h.Floor() > rev || h.Purged.Compare(rows.Position{Rev: from}) > 0 {
 		return errOvertaken
 	}
 	return readErr

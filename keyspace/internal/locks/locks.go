@@ -30,7 +30,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 const (
@@ -261,7 +261,7 @@ func (r *eventReader) Send(resp *etcdpb.WatchResponse) (err error) {
 
 // SendMsg is not called for watches that allow fragments.
 func (r *eventReader) SendMsg(m any) error {
-	m.(*spill.Message).Close()
+	m.(*spool.Message).Close()
 	return errors.New("the watch of a queue has got its events in a file")
 }
 

@@ -21,5 +21,5 @@
 //	txn.go       etcd's rules for ranges, comparisons and transactions
 //	validate.go  the checks of a request that need no data
 //	scan.go      reading a range of any size in parts
-//	spilled.go   responses that are built in a temporary file
+//	spooled.go   responses that are built in a temporary file
 package reads

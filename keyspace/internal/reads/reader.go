@@ -10,7 +10,7 @@ import (
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/internal/counts"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 	"github.com/shardd/shardd/keyspace/users"
 	"github.com/shardd/shardd/router"
 )
@@ -23,7 +23,7 @@ type Config struct {
 	Serial uint64
 	// CountBytes bounds the keyspace's index of counts.
 	CountBytes int
-	Spill      spill.Space
+	Spool      spool.Space
 
 	// ReadHead reads the head linearizably. HeadAtReplica reads it from the replica of the context.
 	ReadHead      func() (rows.Head, error)
@@ -67,14 +67,14 @@ func New(cfg Config) *Reader { return &Reader{cfg: cfg, readWanted: make(chan st
 // of one key, the caller should name that key, and otherwise nil.
 //
 // Near the quota, the sweep could overtake every attempt. So each further attempt holds the history.
-func read[T any](ctx context.Context, k *Reader, key []byte, memory *budget.Reservation, f func(*View) (T, error)) (result T, err error) {
+func read[T any](ctx context.Context, k *Reader, key []byte, memory *budget.Reservation, f func(*RevisionView) (T, error)) (result T, err error) {
 	memory.Owner = budget.OwnerOf(ctx)
 	release := func() {}
 	defer func() { release() }()
 	defer memory.SetScanning(false)
 	h, known, err := k.headAndKey(ctx, key)
 	for ; err == nil; known = nil {
-		v := &View{from: &k.cfg.Keys, k: k, head: h, known: known, memory: memory}
+		v := &RevisionView{from: &k.cfg.Keys, k: k, head: h, known: known, memory: memory}
 		result, err = f(v)
 		if err == ErrHeadOutdated {
 			h, _, err = k.cfg.HeadAndUsers(ctx)
@@ -111,8 +111,8 @@ func takesTurns(ctx context.Context) bool {
 
 // Range serves a valid range request. A large response is in out.
 func (k *Reader) Range(ctx context.Context, r *etcdpb.RangeRequest, out *Output) (*etcdpb.RangeResponse, error) {
-	inMemory := func(v *View) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) }
-	resp, err := readAnySize(ctx, k, keyOfGet(r), out, inMemory, func(s *spiller) (*spill.Message, error) {
+	inMemory := func(v *RevisionView) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) }
+	resp, err := readAnySize(ctx, k, keyOfGet(r), out, inMemory, func(s *spooler) (*spool.Message, error) {
 		if err := s.v.permit(ctx, r); err != nil {
 			return nil, err
 		}
@@ -124,14 +124,16 @@ func (k *Reader) Range(ctx context.Context, r *etcdpb.RangeRequest, out *Output)
 	return resp, err
 }
 
-func (v *View) permit(ctx context.Context, req users.Request) error {
+func (v *RevisionView) permit(ctx context.Context, req users.Request) error {
 	return v.k.cfg.Permit(ctx, v.head.Users, req)
 }
 
-func (v *View) header() *etcdpb.ResponseHeader { return v.k.cfg.Header(v.head.Revision, v.head.Term) }
+func (v *RevisionView) header() *etcdpb.ResponseHeader {
+	return v.k.cfg.Header(v.head.Revision, v.head.Term)
+}
 
 // serveRange is readRange for a permitted caller, with a complete header.
-func (v *View) serveRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
+func (v *RevisionView) serveRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
 	if err := v.permit(ctx, r); err != nil {
 		return nil, err
 	}
@@ -164,11 +166,11 @@ func (k *Reader) ReadPart(ctx context.Context, r *etcdpb.RangeRequest, memory *b
 	for {
 		memory.Release()
 		memory.Spillable = r.Limit > 1
-		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *View) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) })
+		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *RevisionView) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) })
 		if err == nil {
 			k.rememberCount(r, resp)
 		}
-		if err != budget.ErrSpill {
+		if err != budget.ErrSpool {
 			return resp, err
 		}
 		r.Limit = max(1, r.Limit/4)
@@ -177,8 +179,8 @@ func (k *Reader) ReadPart(ctx context.Context, r *etcdpb.RangeRequest, memory *b
 
 // Txn serves a valid transaction that has no writes. A large response is in out.
 func (k *Reader) Txn(ctx context.Context, t *etcdpb.TxnRequest, out *Output) (*etcdpb.TxnResponse, error) {
-	inMemory := func(v *View) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
-	return readAnySize(ctx, k, nil, out, inMemory, func(s *spiller) (*spill.Message, error) {
+	inMemory := func(v *RevisionView) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
+	return readAnySize(ctx, k, nil, out, inMemory, func(s *spooler) (*spool.Message, error) {
 		if err := s.v.permit(ctx, t); err != nil { // the outline reads fewer keys
 			return nil, err
 		}
@@ -191,7 +193,7 @@ func (k *Reader) Txn(ctx context.Context, t *etcdpb.TxnRequest, out *Output) (*e
 }
 
 // serveTxn is RunTxn for a reader, with a complete header.
-func (v *View) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+func (v *RevisionView) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	if err := RecheckTxn(t, 0, v.head.Requests); err != nil {
 		return nil, err
 	}

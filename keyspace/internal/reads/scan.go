@@ -20,7 +20,7 @@ const (
 // scanner reads ranges of any size from a view, in parts. It keeps the memory of its largest part until it is closed, so that other
 // requests cannot make a long scan fail near its end.
 type scanner struct {
-	v      *View
+	v      *RevisionView
 	memory budget.Reservation
 }
 

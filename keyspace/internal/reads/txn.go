@@ -13,7 +13,7 @@ import (
 )
 
 // checkRevision returns the revision at which a range is read.
-func (v *View) checkRevision(rev int64) (int64, error) {
+func (v *RevisionView) checkRevision(rev int64) (int64, error) {
 	switch {
 	case rev <= 0:
 		return v.revision(), nil
@@ -34,7 +34,7 @@ func hasFilters(r *etcdpb.RangeRequest) bool {
 }
 
 // readRange serves a valid range request. The header of the response has only the revision.
-func (v *View) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
+func (v *RevisionView) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
 	rev, err := v.checkRevision(r.Revision)
 	if err != nil {
 		return nil, err
@@ -160,7 +160,7 @@ func keyValues(entries []*rows.Entry) []*etcdpb.KeyValue {
 
 // holds evaluates a comparison. It must hold for every key in its range. An empty range counts as one key whose numbers are 0,
 // and whose value fails every comparison.
-func (v *View) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
+func (v *RevisionView) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
 	keys, byValue := rows.KeyRange{Key: c.Key, End: c.RangeEnd}, c.Target == etcdpb.Compare_VALUE
 	ifEmpty := !byValue && satisfies(&rows.Entry{}, c)
 	if keys.Single() {
@@ -223,7 +223,7 @@ func satisfies(e *rows.Entry, c *etcdpb.Compare) bool {
 
 // RunTxn runs a valid transaction. As in etcd, all comparisons and checks see the state before the first write, including those
 // of nested transactions. A view without a group can run only a transaction that has no writes.
-func (v *View) RunTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+func (v *RevisionView) RunTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	resp, err := v.decide(ctx, t)
 	if err == nil {
 		err = v.execute(ctx, t, resp)
@@ -243,7 +243,7 @@ func chosen(t *etcdpb.TxnRequest, resp *etcdpb.TxnResponse) []*etcdpb.RequestOp 
 }
 
 // decide chooses the branches of a transaction and checks their operations. Its response has only those of nested transactions.
-func (v *View) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.TxnResponse, err error) {
+func (v *RevisionView) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.TxnResponse, err error) {
 	resp = &etcdpb.TxnResponse{Header: &etcdpb.ResponseHeader{}, Succeeded: true}
 	for _, c := range t.GetCompare() {
 		if resp.Succeeded, err = v.holds(ctx, c); err != nil {
@@ -275,7 +275,7 @@ func (v *View) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.T
 	return resp, nil
 }
 
-func (v *View) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
+func (v *RevisionView) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
 	if err := v.group.AdmitPut(ctx, p.Lease); err != nil {
 		return err
 	}
@@ -290,7 +290,7 @@ func (v *View) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
 }
 
 // execute runs the operations that decide has chosen, and completes resp.
-func (v *View) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.TxnResponse) (err error) {
+func (v *RevisionView) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.TxnResponse) (err error) {
 	for i, op := range chosen(t, resp) {
 		switch op := op.Request.(type) {
 		case *etcdpb.RequestOp_RequestRange:
@@ -315,7 +315,7 @@ func (v *View) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.T
 	return nil
 }
 
-func (v *View) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
+func (v *RevisionView) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
 	prev, err := v.One(ctx, p.Key, v.revision())
 	if err == nil && prev.Live() && (p.PrevKv || p.IgnoreValue) {
 		err = v.load(ctx, []*rows.Entry{&prev})
@@ -347,7 +347,7 @@ const MaxDeletions = 1_000_000
 var errTooManyDeletions = budget.TooLarge(
 	"the request would delete more than %d keys: delete the range in smaller parts", MaxDeletions)
 
-func (v *View) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
+func (v *RevisionView) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
 	entries, err := v.collect(ctx, rows.KeyRange{Key: d.Key, End: d.RangeEnd}, v.revision(), MaxDeletions+1, nil)
 	if err == nil && len(entries)+v.group.Steps() > MaxDeletions {
 		err = errTooManyDeletions

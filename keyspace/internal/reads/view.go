@@ -39,14 +39,14 @@ type Group interface {
 	Delete(key []byte, prev rows.Meta)
 }
 
-// NewView returns the view of a group that follows a head. The request's results stay in its reservation.
-func NewView(from *Keys, h *rows.Head, g Group, memory *budget.Reservation) *View {
-	return &View{from: from, head: h, group: g, memory: memory}
+// NewRevisionView returns the view of a group that follows a head. The request's results stay in its reservation.
+func NewRevisionView(from *Keys, h *rows.Head, g Group, memory *budget.Reservation) *RevisionView {
+	return &RevisionView{from: from, head: h, group: g, memory: memory}
 }
 
-// View reads the keys of a keyspace at any revision up to that of its head. A reader's view consists of rows alone. The view of
+// RevisionView reads the keys of a keyspace at any revision up to that of its head. A reader's view consists of rows alone. The view of
 // the sequencer also has the changes of the group that is being evaluated.
-type View struct {
+type RevisionView struct {
 	from   *Keys
 	k      *Reader     // nil for the sequencer
 	head   *rows.Head  // that the rows have reached
@@ -59,7 +59,7 @@ type View struct {
 }
 
 // revision returns the present revision.
-func (v *View) revision() int64 {
+func (v *RevisionView) revision() int64 {
 	if v.group != nil {
 		return v.group.Revision()
 	}
@@ -67,14 +67,14 @@ func (v *View) revision() int64 {
 }
 
 // compacted returns the oldest revision that may be read.
-func (v *View) compacted() int64 {
+func (v *RevisionView) compacted() int64 {
 	if v.group != nil {
 		return v.group.Compacted()
 	}
 	return v.head.Compacted
 }
 
-func (v *View) reliesOn(rev int64) {
+func (v *RevisionView) reliesOn(rev int64) {
 	if v.oldest == 0 || rev < v.oldest {
 		v.oldest = rev
 	}
@@ -83,7 +83,7 @@ func (v *View) reliesOn(rev int64) {
 // each calls visit in key order with the keys of a range that exist at a revision, until visit returns false. It reads no values.
 // If a key has changed since the revision, its entry may describe the later version, and resolve corrects that. The key of an
 // entry is valid only during the call of visit. If the caller expects to stop after some keys, it passes their number, and else 0.
-func (v *View) each(ctx context.Context, keys rows.KeyRange, rev int64, expected int, visit func(*rows.Entry) bool) error {
+func (v *RevisionView) each(ctx context.Context, keys rows.KeyRange, rev int64, expected int, visit func(*rows.Entry) bool) error {
 	stored := min(rev, v.head.Revision)
 	if keys.Single() {
 		e, err := v.One(ctx, keys.Key, rev)
@@ -132,7 +132,7 @@ func (v *View) each(ctx context.Context, keys rows.KeyRange, rev int64, expected
 }
 
 // One returns the version of a key at a revision, possibly without its value. The entry is not live if the key did not exist.
-func (v *View) One(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
+func (v *RevisionView) One(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
 	if v.group != nil {
 		if newer := v.group.EntryOf(key, rev); newer != nil {
 			return *newer, nil
@@ -163,7 +163,7 @@ func (v *View) One(ctx context.Context, key []byte, rev int64) (e rows.Entry, er
 
 // collect returns the first keys of a range at a revision, without their values. A limit of 0 means all. If total is set, it
 // receives the number of keys in the whole range.
-func (v *View) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64, total *int64) (entries []*rows.Entry, err error) {
+func (v *RevisionView) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64, total *int64) (entries []*rows.Entry, err error) {
 	var count int64
 	var refusal error
 	// The sequencer counts by reading on, because no index has the changes of its group.
@@ -196,7 +196,7 @@ func (v *View) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64
 }
 
 // countPage returns the number of keys in a range whose first keys have been read.
-func (v *View) countPage(ctx context.Context, keys rows.KeyRange, rev int64, first []*rows.Entry) (int64, error) {
+func (v *RevisionView) countPage(ctx context.Context, keys rows.KeyRange, rev int64, first []*rows.Entry) (int64, error) {
 	known, remembered := v.k.pages.Before(keys, rev)
 	switch next, ok := bytes.CutPrefix(keys.Key, known.Keys.Key); {
 	case !remembered:
@@ -213,7 +213,7 @@ func (v *View) countPage(ctx context.Context, keys rows.KeyRange, rev int64, fir
 }
 
 // count returns the number of keys in a range at a revision.
-func (v *View) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int64, err error) {
+func (v *RevisionView) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int64, err error) {
 	each := func(keys rows.KeyRange, limit int, visit func([]byte)) error {
 		visited := 0
 		return v.each(ctx, keys, rev, limit, func(e *rows.Entry) bool {
@@ -244,7 +244,7 @@ var errTooManyValues = budget.TooLarge("an operation of a write may read at most
 	"keys in a separate request, or delete them without prev_kv", MaxReplyBytes>>20)
 
 // load reserves memory for the values of entries, and reads them. The entries must belong to the caller.
-func (v *View) load(ctx context.Context, entries []*rows.Entry) error {
+func (v *RevisionView) load(ctx context.Context, entries []*rows.Entry) error {
 	size := 0
 	for _, e := range entries {
 		size += int(e.Size)

@@ -143,10 +143,10 @@ func (g *group) prepare() {
 	}
 	if g.sent >= s.pausedUntil {
 		deletions := writes
-		if s.sweepsPastLog() {
+		if s.purgesPastLog() {
 			deletions = b
 		}
-		if err := g.sweep(s.host.Open, deletions); err != nil {
+		if err := g.purge(s.host.Open, deletions); err != nil {
 			s.pausedUntil = g.sent + failurePause
 			s.host.Logger.Debug("cannot sweep a keyspace; will retry", "keyspace", s.host.Name, "err", err)
 		}
@@ -170,7 +170,7 @@ func (g *group) prepare() {
 	g.write(writes)
 	g.offsets = b.PutRecord(&g.head, writes.Steps, slices.ContainsFunc(g.evaluated, func(e evaluated) bool { return e.addsData }))
 	g.tail, _ = g.tail.Append(writes.Steps) // encoded here
-	g.open = len(g.offsets) > 0 && len(g.leases) == 0 && g.users == nil && !s.sweepsPastLog()
+	g.open = len(g.offsets) > 0 && len(g.leases) == 0 && g.users == nil && !s.purgesPastLog()
 }
 
 // send commits a group. If the group changes nothing, send only confirms that the state on which it was evaluated is still the present
@@ -235,8 +235,8 @@ func (s *sequencer) fail(g *group) error {
 		}
 	}
 	unknown := g.decided || errors.Is(err, router.ErrAmbiguous)
-	passing := !unknown && isPassing(err)
-	goesOn := passing && !g.large
+	transient := !unknown && isTransient(err)
+	goesOn := transient && !g.large
 	for _, later := range slices.Backward(s.flights) {
 		<-later.done
 		if unknown {
@@ -254,7 +254,7 @@ func (s *sequencer) fail(g *group) error {
 	switch {
 	case unknown:
 		finishAll(failed, etcdpb.ErrTimeout)
-	case passing:
+	case transient:
 		finishAll(failed, err)
 	default:
 		finishAll(failed, whyNotServed(err))
@@ -266,9 +266,9 @@ func (s *sequencer) fail(g *group) error {
 	return err
 }
 
-// isPassing reports whether an error says that nothing was written, and that a later attempt may succeed. The term then goes on, because
+// isTransient reports whether an error says that nothing was written, and that a later attempt may succeed. The term then goes on, because
 // a new one would give every lease its full TTL again.
-func isPassing(err error) bool {
+func isTransient(err error) bool {
 	refused := errors.Is(err, router.ErrOverloaded) || errors.Is(err, router.ErrDiskFull) || errors.Is(err, router.ErrUnavailable)
 	return refused && !errors.Is(err, router.ErrAmbiguous)
 }
@@ -308,7 +308,7 @@ func (g *group) cacheFetched() {
 func (g *group) advance() {
 	s := g.s
 	g.cacheFetched()
-	s.sweeper.advance(g)
+	s.purger.advance(g)
 	for key, changes := range g.byKey {
 		s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}
@@ -324,7 +324,7 @@ func (s *sequencer) goBack() {
 	s.head = s.stored
 	s.log.proposed = s.log.committed
 	s.serial = s.host.serials.Add(1)
-	s.sweeper.ahead = nil
+	s.purger.ahead = nil
 	s.tenants = tenants{nextWarn: s.tenants.nextWarn}
 	s.shortage.tombstonesAt = 0
 }
@@ -334,7 +334,7 @@ func (g *group) publish() {
 	s := g.s
 	if x := s.log.indexer; x != nil {
 		x.Add(g.tail, g.offsets)
-		if g.swept.ended { // a physical compaction may be waiting
+		if g.purged.ended { // a physical compaction may be waiting
 			x.Hurry()
 		}
 	}

@@ -32,7 +32,7 @@
 //	renewals.go   confirming the term for many renewals at once
 //	stalls.go     the time in which leases run, which leaves out freezes of the process
 //	handover.go   what a sequencer tells its successor about leases
-//	sweep.go      compaction, and the deletion of compacted rows
+//	purge.go      compaction, and the deletion of compacted rows
 //	history.go    the compactions that a keyspace makes itself, for the history age and for the quota
 //	holds.go      keeping the history for a long read
 //	full.go       what a keyspace serves at its quota and on a full disk

@@ -41,7 +41,7 @@ func (g *group) atQuota(ctx context.Context) bool {
 	if !h.Full() {
 		return false
 	}
-	if _, sweeping := h.Cursor(); sweeping || h.Revision != h.Compacted {
+	if _, purging := h.Cursor(); purging || h.Revision != h.Compacted {
 		return true
 	}
 	if known.tombstonesAt != h.Revision {

@@ -27,7 +27,7 @@ const (
 	// groupBytes is the size at which a group takes no more requests.
 	groupBytes = rows.FullBatchBytes
 	// batchBytes bounds the rows of the changes in one batch. The rest of the batch is for the head and the sweep.
-	batchBytes = base.MaxBatchSize - sweepBytes - 64<<10
+	batchBytes = base.MaxBatchSize - purgeBytes - 64<<10
 	// changeOverhead bounds the size of the five steps of a change, without the prefix, the key and the value.
 	changeOverhead = 384
 	// usualOverhead estimates what a change takes in a record beside its keys and its value.
@@ -53,7 +53,7 @@ type group struct {
 
 	large   bool // the group is one request, and needs several batches
 	decided bool // the large change has been or will be completed
-	swept   sweepResult
+	purged  purgeResult
 	grown   tenantGrowth
 
 	served    []*Request
@@ -130,7 +130,7 @@ func (g *group) evaluate(ctx context.Context, requests []*Request) (served, rest
 				g.s.wait(r)
 				continue
 			case errors.Is(r.Err, tail.ErrStalled):
-				g.s.park(r)
+				g.s.setAside(r)
 				continue
 			}
 		case g.bytes > batchBytes && len(served) > 0: // it goes first in the next group
@@ -201,8 +201,8 @@ func (g *group) serve(ctx context.Context, r *Request) (proto.Message, error) {
 	return nil, status.Errorf(codes.Internal, "the sequencer cannot serve a %T", r.Message)
 }
 
-func (g *group) view(memory *budget.Reservation) *reads.View {
-	return reads.NewView(&g.s.keys, &g.s.head, g, memory)
+func (g *group) view(memory *budget.Reservation) *reads.RevisionView {
+	return reads.NewRevisionView(&g.s.keys, &g.s.head, g, memory)
 }
 
 // Compacted implements reads.Group.

@@ -96,10 +96,10 @@ func (g *group) compactByAge(ctx context.Context) error {
 func (s *sequencer) nextShortening() time.Duration {
 	h, smallest := &s.head, s.history.smallest
 	limit := min(max(h.Quota-h.Quota/quotaMargin, smallest+(h.Quota-smallest)/2), h.Quota)
-	_, sweeping := h.Cursor()
+	_, purging := h.Cursor()
 	var due time.Duration
 	switch {
-	case h.Quota == 0 || h.Bytes < limit || sweeping || h.Revision <= oldestKept(h):
+	case h.Quota == 0 || h.Bytes < limit || purging || h.Revision <= oldestKept(h):
 		return rows.Never
 	case smallest >= h.Quota:
 		due = s.history.shortened + shortenPause

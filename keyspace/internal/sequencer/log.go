@@ -50,7 +50,7 @@ func (s *sequencer) openKeys() (endProbes func()) {
 	term, endProbes := context.WithCancel(k.Open)
 	l.stalls.Go = func(probe func(context.Context)) { k.Go(func() { probe(term) }) }
 	l.stalls.Ended = func() {
-		s.parked.retry.Store(true)
+		s.aside.retry.Store(true)
 		ctxutil.Poke(s.wake)
 	}
 	own := k.Rows.From(k.Tail.Ahead(func() (uint64, *tail.Tail, *tail.Stalls) {
@@ -118,7 +118,7 @@ func (s *sequencer) tendLog() error {
 
 // postpone lets the term go on after an error that has left the head as it was.
 func (s *sequencer) postpone(err error) error {
-	if !isPassing(err) {
+	if !isTransient(err) {
 		return err
 	}
 	s.log.switchAfter = s.now() + confirmInterval

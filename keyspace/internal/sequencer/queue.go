@@ -38,14 +38,14 @@ type Request struct {
 	Response proto.Message
 	Err      error
 
-	expiry      bool          // the sequencer itself revokes a lease that has expired
-	deadline    time.Duration // on the boot clock; 0 means none
-	parkedUntil time.Duration // likewise; 0 unless the request has waited for a stalled shard
-	permitted   bool          // the renewal has passed permitLater
-	effect      tail.Effect   // as of its last evaluation
-	needs       int64         // of memory in the tail; likewise
-	divisible   bool          // it is relief that deletes several keys; likewise
-	user        *users.User   // nil unless permissions restrict the caller
+	expiry     bool          // the sequencer itself revokes a lease that has expired
+	deadline   time.Duration // on the boot clock; 0 means none
+	asideUntil time.Duration // likewise; 0 unless the request has waited for a stalled shard
+	permitted  bool          // the renewal has passed permitLater
+	effect     tail.Effect   // as of its last evaluation
+	needs      int64         // of memory in the tail; likewise
+	divisible  bool          // it is relief that deletes several keys; likewise
+	user       *users.User   // nil unless permissions restrict the caller
 }
 
 // Finish ends the request.
@@ -127,32 +127,32 @@ func (s *sequencer) requeue(requests []*Request) {
 	s.mu.first = slices.Insert(s.mu.first, 0, requests...)
 }
 
-// parked holds the requests that need a stalled shard. They wait aside, so that the others can go on.
-type parked struct {
+// stalledRequests holds the requests that need a stalled shard. They wait aside, so that the others can go on.
+type stalledRequests struct {
 	requests []*Request
 	bytes    int64
 	until    time.Duration // when the first of them gives up
 	retry    atomic.Bool   // a stall has ended
 }
 
-// park sets a request aside, or fails it if it has waited long enough. Such requests must leave most of the memory to the others.
-func (s *sequencer) park(r *Request) {
-	p, now := &s.parked, s.now()
-	r.parkedUntil = cmp.Or(r.parkedUntil, now+commitTimeout)
-	if now >= r.parkedUntil || len(p.requests) >= maxQueue/4 || p.bytes > s.keys.Memory.Limit()/8 {
+// setAside sets a request aside, or fails it if it has waited long enough. Such requests must leave most of the memory to the others.
+func (s *sequencer) setAside(r *Request) {
+	p, now := &s.aside, s.now()
+	r.asideUntil = cmp.Or(r.asideUntil, now+commitTimeout)
+	if now >= r.asideUntil || len(p.requests) >= maxQueue/4 || p.bytes > s.keys.Memory.Limit()/8 {
 		s.giveUp(r, tail.ErrStalled)
 		return
 	}
-	if len(p.requests) == 0 || r.parkedUntil < p.until {
-		p.until = max(r.parkedUntil, now+failurePause)
+	if len(p.requests) == 0 || r.asideUntil < p.until {
+		p.until = max(r.asideUntil, now+failurePause)
 	}
 	p.requests = append(p.requests, r)
 	p.bytes += r.Memory.Size()
 }
 
-// unpark puts the parked requests back into the queue once a stall has ended, or one of them has to fail.
-func (s *sequencer) unpark() {
-	p := &s.parked
+// requeueStalled puts the parked requests back into the queue once a stall has ended, or one of them has to fail.
+func (s *sequencer) requeueStalled() {
+	p := &s.aside
 	if len(p.requests) > 0 && (p.retry.Swap(false) || s.now() >= p.until) {
 		s.requeue(p.requests)
 		p.requests = nil

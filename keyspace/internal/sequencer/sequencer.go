@@ -63,7 +63,7 @@ type sequencer struct {
 	slow        int         // counts the small groups in a row whose commits were slow
 	spare       *rows.Batch // whose buffers the next group may use; nil if there is none
 	log         logState
-	parked      parked
+	aside       stalledRequests
 	handover    *handover     // nil until the sequencer has tried to write the head
 	began       time.Duration // when the leases were loaded
 	clockOffset time.Duration // the lease clock minus the running time
@@ -73,7 +73,7 @@ type sequencer struct {
 	expiryAfter time.Duration // no lease is revoked for its expiry before then
 	warned      time.Duration // when a failed expiry was last logged
 	deferred    bool          // the first request in the queue needs a group of its own
-	sweeper     sweeper
+	purger      purger
 	history     history
 	shortage    shortage
 	tenants     tenants
@@ -111,7 +111,7 @@ func (s *sequencer) run() {
 	s.leases.end()
 	ended()
 	s.mu.Lock()
-	waiting := slices.Concat(s.mu.held, s.parked.requests, s.mu.first, s.mu.queue.Drain())
+	waiting := slices.Concat(s.mu.held, s.aside.requests, s.mu.first, s.mu.queue.Drain())
 	for e := range tail.Effects {
 		waiting = append(waiting, s.mu.waiters[e].queue.Drain()...)
 	}
@@ -177,7 +177,7 @@ func (s *sequencer) takeOver() error {
 
 // nextDuty returns when the sequencer next has work of its own.
 func (s *sequencer) nextDuty() time.Duration {
-	next := min(s.nextConfirmation(), max(s.leases.nextExpiry(), s.expiryAfter), s.nextSweep())
+	next := min(s.nextConfirmation(), max(s.leases.nextExpiry(), s.expiryAfter), s.nextPurge())
 	return max(next, s.pausedUntil)
 }
 
@@ -199,8 +199,8 @@ func (s *sequencer) sleep() {
 		return
 	case s.anyWaits():
 		until = min(until, now+failurePause)
-	case len(s.parked.requests) > 0:
-		until = min(until, s.parked.until)
+	case len(s.aside.requests) > 0:
+		until = min(until, s.aside.until)
 	}
 	if until-now > time.Second && now-s.written > time.Second {
 		s.spare = nil
@@ -213,7 +213,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 	if len(s.flights) > 0 && ctxutil.IsClosed(s.flights[0].done) {
 		return true, s.land()
 	}
-	s.unpark()
+	s.requeueStalled()
 	if err := s.tendLog(); err != nil {
 		return false, err
 	}

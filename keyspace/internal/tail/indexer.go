@@ -63,7 +63,7 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, memory *Memory) 
 	c, err := readCheckpoint(ctx, b.Rows, nil)
 	if h.LogEnd == 0 && (err == nil || rows.IsDamage(err)) {
 		c.Start++ // readers must not mistake the log for an earlier one
-		c.Stamps = rows.UnknownStamps()
+		c.Timestamps = rows.UnknownTimestamps()
 		next.LogEnd = c.Start
 	} else if err != nil {
 		return nil, err
@@ -77,7 +77,7 @@ func TakeOver(ctx context.Context, b *rows.Batch, h *rows.Head, memory *Memory) 
 			account.Settle(0)
 		}
 	}()
-	c.Fence++
+	c.FencingToken++
 	b.PutCheckpoint(c)
 	if err := b.Commit(ctx, &next); err != nil {
 		return nil, err
@@ -146,7 +146,7 @@ func (x *Indexer) Add(t *Tail, offsets []int64) {
 }
 
 func (x *Indexer) fillsRoundLocked() bool {
-	enough := max(roundBytes, shardBytes*int64(len(x.tail.checkpoint.Stamps)))
+	enough := max(roundBytes, shardBytes*int64(len(x.tail.checkpoint.Timestamps)))
 	return x.tail.Bytes() > min(enough, x.account.share()/3)
 }
 
@@ -257,8 +257,8 @@ func (x *Indexer) complete(ctx context.Context, r *round, end int64) error {
 	x.endSurvey = cancel
 	x.mu.Unlock()
 	for range maxQuickAttempts {
-		if c := *x.checkpoint(); r.fence > c.Fence {
-			c.Fence = r.fence
+		if c := *x.checkpoint(); r.fencingToken > c.FencingToken {
+			c.FencingToken = r.fencingToken
 			if err := x.store(ctx, &c); err != nil {
 				return err
 			}
@@ -271,7 +271,7 @@ func (x *Indexer) complete(ctx context.Context, r *round, end int64) error {
 	if r.lacksWrites() {
 		return r.err
 	}
-	return x.store(ctx, &rows.Checkpoint{Start: end, Fence: r.fence, Stamps: r.stamps})
+	return x.store(ctx, &rows.Checkpoint{Start: end, FencingToken: r.fencingToken, Timestamps: r.timestamps})
 }
 
 func (x *Indexer) checkpoint() *rows.Checkpoint {
@@ -362,7 +362,7 @@ func seize(ctx context.Context, r rows.Tables, begin func() *rows.Batch, create 
 		case c.RowVersion == 0 && !create:
 			return nil, nil
 		}
-		c.Fence++
+		c.FencingToken++
 		b := begin()
 		b.PutCheckpoint(c)
 		c.RowVersion, err = b.Run(ctx)

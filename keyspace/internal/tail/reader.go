@@ -229,7 +229,7 @@ func (r *Reader) loadOnceItFits(ctx context.Context, s state, giveUp time.Time) 
 
 // load loads the tail of a state, from the local replica if that has its head.
 func (r *Reader) load(ctx context.Context, s state) (*Tail, error) {
-	if replica := r.cfg.Replica(r.cfg.Rows.HeadKey()); replica != nil && replica.Stamp >= s.version {
+	if replica := r.cfg.Replica(r.cfg.Rows.HeadKey()); replica != nil && replica.Timestamp >= s.version {
 		if t, err := r.loadAt(replica, s, &r.linearizable); err == nil {
 			return t, nil
 		}

@@ -43,23 +43,23 @@ type round struct {
 	surveyed []part
 	attempts int
 
-	mu      sync.Mutex
-	left    []part
-	stamps  feed.Map[uint64]
-	fence   uint64 // that the next attempt needs
-	refusal error  // why a shard has refused new data
-	err     error  // why a part is left
+	mu           sync.Mutex
+	left         []part
+	timestamps   feed.Map[uint64]
+	fencingToken uint64 // that the next attempt needs
+	refusal      error  // why a shard has refused new data
+	err          error  // why a part is left
 }
 
 func newRound(r rows.Tables, t *Tail, buffers *sync.Pool) *round {
 	return &round{
-		rows: r, buffers: buffers, left: []part{{"", rows.IndexedEnd, t.sorted()}}, stamps: slices.Clone(t.checkpoint.Stamps), fence: t.checkpoint.Fence,
+		rows: r, buffers: buffers, left: []part{{"", rows.IndexedEnd, t.sorted()}}, timestamps: slices.Clone(t.checkpoint.Timestamps), fencingToken: t.checkpoint.FencingToken,
 	}
 }
 
 // attempt sends what is left. The stored checkpoint must have the round's fence. survey is the context for empty batches.
 func (r *round) attempt(ctx, survey context.Context) {
-	parts, fence := r.left, r.fence
+	parts, fencingToken := r.left, r.fencingToken
 	r.left, r.err = nil, nil
 	var calls errgroup.Group
 	calls.SetLimit(concurrentShards)
@@ -70,7 +70,7 @@ func (r *round) attempt(ctx, survey context.Context) {
 			}
 			route, err := r.rows.Router.Locate(ctx, r.rows.FullKey(p.start))
 			if err != nil {
-				r.leave(p, err, fence)
+				r.leave(p, err, fencingToken)
 				break
 			}
 			_, end := r.rows.ShortSpan(wire.Span{End: route.Desc.End})
@@ -78,9 +78,9 @@ func (r *round) attempt(ctx, survey context.Context) {
 			own := part{p.start, min(end, p.end), p.writes[:n]}
 			calls.Go(func() error {
 				if n > 0 {
-					r.writeShard(ctx, route.Desc, own, fence)
+					r.writeShard(ctx, route.Desc, own, fencingToken)
 				} else if slices.ContainsFunc(r.surveyed, own.overlaps) {
-					r.writeShard(survey, route.Desc, own, fence)
+					r.writeShard(survey, route.Desc, own, fencingToken)
 				}
 				return nil
 			})
@@ -92,11 +92,11 @@ func (r *round) attempt(ctx, survey context.Context) {
 }
 
 // leave keeps a part for the next attempt, which needs at least the given fence.
-func (r *round) leave(p part, why error, fence uint64) {
+func (r *round) leave(p part, why error, fencingToken uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.left = append(r.left, p)
-	r.fence = max(r.fence, fence)
+	r.fencingToken = max(r.fencingToken, fencingToken)
 	if r.err == nil || errors.Is(r.err, errAgain) {
 		r.err = why
 	}
@@ -106,7 +106,7 @@ func (r *round) leave(p part, why error, fence uint64) {
 var errAgain = errors.New("a shard has another range or a higher fence")
 
 // writeShard writes the part of one shard, and notes the timestamp of its last batch.
-func (r *round) writeShard(ctx context.Context, shard *base.Descriptor, p part, fence uint64) {
+func (r *round) writeShard(ctx context.Context, shard *base.Descriptor, p part, fencingToken uint64) {
 	buf := r.buffers.Get().(*[]byte)
 	defer r.buffers.Put(buf)
 	key := r.rows.FullKey("")
@@ -122,30 +122,30 @@ func (r *round) writeShard(ctx context.Context, shard *base.Descriptor, p part, 
 			steps = step.Append(steps)
 		}
 		*buf = steps
-		a, err := r.send(ctx, wire.Op{Code: wire.OpFenced, Key: r.rows.FullKey(p.start), Value: steps, Arg: fence})
+		resp, err := r.send(ctx, wire.Op{Code: wire.OpFenced, Key: r.rows.FullKey(p.start), Value: steps, Arg: fencingToken})
 		switch {
 		case errors.Is(err, router.ErrAmbiguous): // the repeat must fence this copy out, or it could arrive after later writes
-			r.leave(p, err, fence+1)
+			r.leave(p, err, fencingToken+1)
 			return
-		case errors.Is(err, router.ErrCrossShard), err == nil && a.Version != shard.Epoch.Version:
-			r.leave(p, errAgain, fence)
+		case errors.Is(err, router.ErrCrossShard), err == nil && resp.Version != shard.Epoch.Version:
+			r.leave(p, errAgain, fencingToken)
 			return
 		case err != nil:
-			r.leave(p, err, fence)
+			r.leave(p, err, fencingToken)
 			return
-		case a.Code == wire.ConditionFailed:
-			r.leave(p, errAgain, a.Arg)
+		case resp.Code == wire.ConditionFailed:
+			r.leave(p, errAgain, resp.Arg)
 			return
 		}
 		r.mu.Lock()
-		r.stamps.Update(start, end, func(old uint64) uint64 { return max(old, a.Arg) })
+		r.timestamps.Update(start, end, func(old uint64) uint64 { return max(old, resp.Arg) })
 		r.mu.Unlock()
 		p.writes = p.writes[n:]
 	}
 }
 
 // send writes one batch. Its rows are committed already, so a shard has to take them even if it is too large, or its disk is full.
-func (r *round) send(ctx context.Context, op wire.Op) (wire.Answer, error) {
+func (r *round) send(ctx context.Context, op wire.Op) (wire.Response, error) {
 	for {
 		r.mu.Lock()
 		if r.refusal != nil {
@@ -153,10 +153,10 @@ func (r *round) send(ctx context.Context, op wire.Op) (wire.Answer, error) {
 		}
 		r.mu.Unlock()
 		call, cancel := context.WithTimeout(ctx, batchTimeout<<min(r.attempts, 2))
-		a, err := r.rows.Router.Do(call, op)
+		resp, err := r.rows.Router.Do(call, op)
 		cancel()
 		if !rows.RefusesGrowth(err) || op.Flags != 0 {
-			return a, err
+			return resp, err
 		}
 		r.mu.Lock()
 		r.refusal = err

@@ -37,17 +37,17 @@ func (s *shards) admit(r *rows.Replica, mode router.ReadMode) bool {
 		return true
 	}
 	if s.tail == nil { // only the replica of the head can tell that it has the rows of that head
-		return s.serializable == nil && r.Stamp >= s.headVersion && r.Desc.Contains(s.Rows.HeadKey())
+		return s.serializable == nil && r.Timestamp >= s.headVersion && r.Desc.Contains(s.Rows.HeadKey())
 	}
 	least, most := uint64(math.MaxUint64), uint64(0)
-	for _, p := range s.tail.checkpoint.Stamps.Within(s.Rows.ShortSpan(wire.Span{Start: r.Desc.Start, End: r.Desc.End})) {
+	for _, p := range s.tail.checkpoint.Timestamps.Within(s.Rows.ShortSpan(wire.Span{Start: r.Desc.Start, End: r.Desc.End})) {
 		least = min(least, p.Value)
 		most = max(most, p.Value)
 	}
 	if s.serializable != nil { // the local head may not know of a later sweep (K9)
 		r.RemovedBy = least
 	}
-	return least != 0 && r.Stamp >= most
+	return least != 0 && r.Timestamp >= most
 }
 
 // Get implements rows.Source.
@@ -82,8 +82,8 @@ func (s *shards) Get(ctx context.Context, mode router.ReadMode, keys [][]byte) (
 	for i, row := range routed {
 		keys[i] = row.Key
 	}
-	answers, err := s.stalls.get(ctx, s.Rows, mode, keys)
-	for i, row := range answers {
+	responses, err := s.stalls.get(ctx, s.Rows, mode, keys)
+	for i, row := range responses {
 		*routed[i] = row
 	}
 	return found, err

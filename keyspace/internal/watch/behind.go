@@ -32,9 +32,9 @@ func (w *watcher) position() rows.Position {
 	return rows.Position{Rev: w.next}
 }
 
-// parkLocked parks a watcher that is due if it needs the search, and reports whether it has done so. A stream with low priority
+// suspendLocked parks a watcher that is due if it needs the search, and reports whether it has done so. A stream with low priority
 // reads the pages itself, because the search has normal priority.
-func (f *Feed) parkLocked(w *watcher) bool {
+func (f *Feed) suspendLocked(w *watcher) bool {
 	if w.next >= f.first || w.returned {
 		w.returned = false
 		return false
@@ -42,17 +42,17 @@ func (f *Feed) parkLocked(w *watcher) bool {
 	if _, low := router.ScanOwner(w.stream.ctx); low {
 		return false
 	}
-	w.parked = f.parked.PushBack(w)
+	w.suspended = f.suspended.PushBack(w)
 	if !f.searching {
 		f.searching = f.cfg.Go(f.search)
 	}
 	return true
 }
 
-func (f *Feed) unparkLocked(w *watcher) {
-	if w.parked != nil {
-		f.parked.Remove(w.parked)
-		w.parked = nil
+func (f *Feed) unsuspendLocked(w *watcher) {
+	if w.suspended != nil {
+		f.suspended.Remove(w.suspended)
+		w.suspended = nil
 	}
 }
 
@@ -72,12 +72,12 @@ func (f *Feed) search() {
 func (f *Feed) nextSearch(furthest bool) (at rows.Position, to int64, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.searching = f.parked.Len() > 0
+	f.searching = f.suspended.Len() > 0
 	if !f.searching {
 		return at, 0, false
 	}
-	at = f.parked.Front().Value.(*watcher).position()
-	for e := f.parked.Front(); furthest && e != nil; e = e.Next() {
+	at = f.suspended.Front().Value.(*watcher).position()
+	for e := f.suspended.Front(); furthest && e != nil; e = e.Next() {
 		if own := e.Value.(*watcher).position(); own.Compare(at) < 0 {
 			at = own
 		}
@@ -89,8 +89,8 @@ func (f *Feed) nextSearch(furthest bool) (at rows.Position, to int64, ok bool) {
 func (f *Feed) searchPage(at rows.Position, p *page) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	next := f.parked.Front()
-	for range f.parked.Len() {
+	next := f.suspended.Front()
+	for range f.suspended.Len() {
 		w := next.Value.(*watcher)
 		next = next.Next()
 		switch {
@@ -101,7 +101,7 @@ func (f *Feed) searchPage(at rows.Position, p *page) {
 			f.returnLocked(w)
 		default:
 			w.next, w.searched = p.end.Rev, p.end
-			f.parked.MoveToBack(w.parked)
+			f.suspended.MoveToBack(w.suspended)
 			if w.next >= f.first {
 				f.returnLocked(w)
 			}
@@ -111,7 +111,7 @@ func (f *Feed) searchPage(at rows.Position, p *page) {
 
 // returnLocked hands a parked watcher back to its stream.
 func (f *Feed) returnLocked(w *watcher) {
-	f.unparkLocked(w)
+	f.unsuspendLocked(w)
 	w.returned = true
 	w.stream.due = append(w.stream.due, w)
 	ctxutil.Poke(w.stream.wake)
@@ -130,7 +130,7 @@ func (f *Feed) readChanges(ctx context.Context, w *watcher, to int64, memory *bu
 	// Pages stay true, so the sweep can only make a read fail. A compaction must still cancel a watcher that is behind it, but the
 	// creation has just checked that for the first response.
 	if err != nil || w.next != w.start {
-		err = f.checkNotSwept(ctx, w.next, err)
+		err = f.checkNotPurged(ctx, w.next, err)
 	}
 	if err != nil {
 		return nil, 0, err
@@ -139,7 +139,7 @@ func (f *Feed) readChanges(ctx context.Context, w *watcher, to int64, memory *bu
 }
 
 // scanChanges visits copies of the changes that readChanges returns, without their values. After the first page, it leaves the pages
-// that are not cached to the search, unless they continue a revision. The caller must then call checkNotSwept.
+// that are not cached to the search, unless they continue a revision. The caller must then call checkNotPurged.
 func (f *Feed) scanChanges(ctx context.Context, w *watcher, to int64, visit func(*rows.Change) error) (through int64, err error) {
 	size := 0
 	for at := w.position(); at.Rev <= to; {
@@ -184,9 +184,9 @@ type errCompacted struct{ compacted int64 }
 
 func (errCompacted) Error() string { return etcdpb.Text(etcdpb.ErrCompacted) }
 
-// checkNotSwept returns errCompacted if the sweep may have deleted rows during a read of the changes from a revision on. Otherwise it
+// checkNotPurged returns errCompacted if the sweep may have deleted rows during a read of the changes from a revision on. Otherwise it
 // returns the error of that read.
-func (f *Feed) checkNotSwept(ctx context.Context, from int64, readErr error) error {
+func (f *Feed) checkNotPurged(ctx context.Context, from int64, readErr error) error {
 	if readErr != nil && !rows.IsDamage(readErr) {
 		return readErr
 	}

@@ -1,5 +1,5 @@
 // Package watch serves etcd's watches for one keyspace on one node. A Feed holds the recent changes (feed.go), and serves the streams
-// of watches (watch.go), whose largest responses pass through a temporary file (spilled.go). Watchers that need older changes share
+// of watches (watch.go), whose largest responses pass through a temporary file (spooled.go). Watchers that need older changes share
 // their reading (behind.go) and a cache of them (pages.go). The package writes no rows, and it never queues events for a slow client.
 package watch
 
@@ -22,7 +22,7 @@ import (
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/internal/versions"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 const (
@@ -67,7 +67,7 @@ type Config struct {
 	Clock clock.Clock
 
 	Memory   *budget.Account
-	Spill    spill.Space
+	Spool    spool.Space
 	Watchers *Limit // shared by all keyspaces of the node
 	// RecentBytes returns how many bytes of changes the feed may keep.
 	RecentBytes func() int
@@ -102,7 +102,7 @@ type Feed struct {
 	streams   map[*watchStream]bool
 	byKey     map[string][]*watcher // of one key
 	ranges    []*watcher            // the others
-	parked    list.List             // of *watcher; the one that has waited longest comes first
+	suspended list.List             // of *watcher; the one that has waited longest comes first
 	searching bool                  // a goroutine serves them
 	follow    struct {
 		running bool
@@ -285,7 +285,7 @@ func (f *Feed) readFew(ctx context.Context, from, to int64) (changes []*rows.Cha
 	}
 	memory := budget.ForWatch()
 	defer memory.Release()
-	if memory.Take(f.cfg.Memory, size) != nil || f.checkNotSwept(ctx, from, f.cfg.Versions.LoadValues(ctx, entriesOf(changes))) != nil {
+	if memory.Take(f.cfg.Memory, size) != nil || f.checkNotPurged(ctx, from, f.cfg.Versions.LoadValues(ctx, entriesOf(changes))) != nil {
 		return nil, false
 	}
 	for _, c := range changes {
@@ -420,7 +420,7 @@ func (f *Feed) addWatcher(w *watcher) {
 func (f *Feed) removeWatcher(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.unparkLocked(w)
+	f.unsuspendLocked(w)
 	without := func(watchers []*watcher) []*watcher {
 		last := len(watchers) - 1
 		watchers[w.index], watchers[last].index = watchers[last], w.index

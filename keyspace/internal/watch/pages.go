@@ -57,7 +57,7 @@ func (p *page) hasEventsFor(w *watcher) bool {
 // readPage reads a page from the rows. It begins at the position of a change, and goes at most to the end of the revision to.
 func (f *Feed) readPage(ctx context.Context, from rows.Position, to int64) (*page, error) {
 	changes, end, err := readPageRows(ctx, f.cfg.Rows, from, to)
-	if err = f.checkNotSwept(ctx, from.Rev, err); err != nil {
+	if err = f.checkNotPurged(ctx, from.Rev, err); err != nil {
 		return nil, err
 	}
 	p := &page{keyspace: f.cfg.Serial, changes: changes, byKey: slices.Clone(changes), end: end, bytes: pageOverhead}
@@ -68,7 +68,7 @@ func (f *Feed) readPage(ctx context.Context, from rows.Position, to int64) (*pag
 	return p, nil
 }
 
-// readPageRows returns the changes of a page, and its end. The caller must then call checkNotSwept.
+// readPageRows returns the changes of a page, and its end. The caller must then call checkNotPurged.
 func readPageRows(ctx context.Context, r rows.Tables, from rows.Position, to int64) (changes []*rows.Change, end rows.Position, err error) {
 	size, next := 0, from
 	for c, err := range r.ScanChanges(ctx, from, to, pageChanges+1) {

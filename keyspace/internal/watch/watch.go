@@ -18,7 +18,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace/budget"
 	"github.com/shardd/shardd/keyspace/rows"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 const (
@@ -64,9 +64,9 @@ type watcher struct {
 	index int // in the feed's list
 
 	// The feed's lock guards these fields too. A parked watcher is due, but its stream leaves it alone.
-	parked   *list.Element // in Feed.parked; nil unless the watcher waits for the search
-	returned bool          // the search has handed it back, so its stream serves it even if it is behind
-	searched rows.Position // it wants no change from the start of this revision up to here
+	suspended *list.Element // in Feed.parked; nil unless the watcher waits for the search
+	returned  bool          // the search has handed it back, so its stream serves it even if it is behind
+	searched  rows.Position // it wants no change from the start of this revision up to here
 }
 
 // wakeLocked tells the watcher that a revision may have events for it.
@@ -85,7 +85,7 @@ func (w *watcher) wants(c *rows.Change) bool {
 // Client is the sending side of a stream of etcd's Watch RPC.
 type Client interface {
 	Send(*etcdpb.WatchResponse) error
-	// SendMsg must accept a *spill.Message that holds a WatchResponse, and must close it sooner or later, even after an error.
+	// SendMsg must accept a *spool.Message that holds a WatchResponse, and must close it sooner or later, even after an error.
 	SendMsg(any) error
 }
 
@@ -314,12 +314,12 @@ func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 func (s *watchStream) deliver() error {
 	f := s.feed
 	f.mu.Lock()
-	due, upTo := slices.DeleteFunc(s.due, func(w *watcher) bool { return w.canceled || f.parkLocked(w) }), f.revision
+	due, upTo := slices.DeleteFunc(s.due, func(w *watcher) bool { return w.canceled || f.suspendLocked(w) }), f.revision
 	s.due = nil
 	reached := upTo
 	if s.progressAt != 0 {
 		for _, w := range s.watchers {
-			if w.parked != nil {
+			if w.suspended != nil {
 				reached = min(reached, w.next-1)
 			}
 		}
@@ -340,12 +340,12 @@ func (s *watchStream) deliver() error {
 	}
 	// Every watcher has now got its events up to reached.
 	f.mu.Lock()
-	answer := s.progressAt != 0 && s.progressAt <= reached
+	respond := s.progressAt != 0 && s.progressAt <= reached
 	f.mu.Unlock()
-	if !answer {
+	if !respond {
 		return nil
 	}
-	return s.answerProgressRequest(reached)
+	return s.respondToProgressRequest(reached)
 }
 
 // advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
@@ -358,13 +358,13 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 	}
 	memory.Spillable = true
 	events, through, err := s.nextEvents(w, upTo, &memory)
-	var spilled *spilledEvents
-	if err == budget.ErrSpill {
+	var spooled *spooledEvents
+	if err == budget.ErrSpool {
 		memory.Release()
 		memory.Spillable = false
-		spilled, through, err = s.spillEvents(w, upTo, &memory)
+		spooled, through, err = s.spoolEvents(w, upTo, &memory)
 	}
-	if noDisk, ok := errors.AsType[spill.DiskError](err); ok { // the events may still fit in the keyspace's share of the memory
+	if noDisk, ok := errors.AsType[spool.DiskError](err); ok { // the events may still fit in the keyspace's share of the memory
 		memory.Release()
 		events, through, err = s.nextEvents(w, upTo, &memory)
 		if budget.NeverFits(err) {
@@ -380,12 +380,12 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 		return w.next - 1, nil
 	case status.Code(err) == codes.ResourceExhausted, rows.IsDamage(err):
 		return upTo, s.cancel(w, &etcdpb.WatchResponse{CancelReason: status.Convert(err).Message()})
-	case err != nil || len(events) == 0 && spilled == nil:
+	case err != nil || len(events) == 0 && spooled == nil:
 		return through, err
 	}
 	w.told, w.quiet = through, 0
-	if spilled != nil {
-		return through, s.sendSpilled(w, through, spilled, &memory)
+	if spooled != nil {
+		return through, s.sendSpooled(w, through, spooled, &memory)
 	}
 	return through, s.sendEvents(w, through, events, true)
 }
@@ -495,9 +495,9 @@ func (s *watchStream) sendEvents(w *watcher, through int64, events []*etcdpb.Eve
 	return nil
 }
 
-// answerProgressRequest tells all watchers of the stream that they have reached a revision. Like etcd, it stays silent if there
+// respondToProgressRequest tells all watchers of the stream that they have reached a revision. Like etcd, it stays silent if there
 // are none, or if one of them starts later, because its client would resume at an earlier revision than it asked for.
-func (s *watchStream) answerProgressRequest(rev int64) error {
+func (s *watchStream) respondToProgressRequest(rev int64) error {
 	silent := len(s.watchers) == 0
 	for _, w := range s.watchers {
 		if max(w.told, w.created) > rev {

@@ -94,7 +94,7 @@ func TestAnExistingFileIsClosedToAllButItsGroup(t *testing.T) {
 	}
 }
 
-func TestAFileThatWasMovedAwayBeginsAnew(t *testing.T) {
+func TestAFileThatWasMovedAwayBeginsAgain(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit.log")
 	w := &file{path: path, part: 1 << 20}
 	defer w.close()

@@ -160,11 +160,11 @@ type MetaKV struct{ Router *router.Router }
 
 // Get implements placement.KV.
 func (kv MetaKV) Get(ctx context.Context, key []byte) ([]byte, uint64, error) {
-	a, err := kv.Router.Do(ctx, wire.Op{Code: wire.OpGet, Key: key})
-	if err != nil || a.Code == wire.NotFound {
+	resp, err := kv.Router.Do(ctx, wire.Op{Code: wire.OpGet, Key: key})
+	if err != nil || resp.Code == wire.NotFound {
 		return nil, 0, err
 	}
-	return a.Payload, a.Arg, nil
+	return resp.Payload, resp.Arg, nil
 }
 
 // Scan implements placement.KV.
@@ -188,14 +188,14 @@ func (kv MetaKV) Apply(ctx context.Context, steps []wire.Sub) error {
 	if len(value) > base.MaxBatchSize {
 		return fmt.Errorf("update of %d bytes exceeds the limit of %d: %w", len(value), base.MaxBatchSize, placement.ErrInvalid)
 	}
-	a, err := kv.Router.Do(ctx, wire.Op{Code: wire.OpBatch, Key: steps[0].Key, Value: value})
+	resp, err := kv.Router.Do(ctx, wire.Op{Code: wire.OpBatch, Key: steps[0].Key, Value: value})
 	switch {
 	case err != nil:
 		return err
-	case a.Code == wire.ConditionFailed:
+	case resp.Code == wire.ConditionFailed:
 		return placement.ErrConflict
-	case a.Code != wire.OK:
-		return errors.New("update of the meta shard: " + a.Code.String())
+	case resp.Code != wire.OK:
+		return errors.New("update of the meta shard: " + resp.Code.String())
 	}
 	return nil
 }

@@ -59,15 +59,15 @@ func (m appliedMeta) Scan(_ context.Context, lo, hi []byte, limit int, reverse b
 	if reverse {
 		op.Flags = wire.FlagReverse
 	}
-	var a wire.Answer
-	if _, err := wire.DecodeAnswer(m.store.Read(&op, nil), &a); err != nil {
+	var resp wire.Response
+	if _, err := wire.DecodeResponse(m.store.Read(&op, nil), &resp); err != nil {
 		return nil, err
 	}
-	if a.Code != wire.OK {
-		return nil, fmt.Errorf("read the local replica of the meta shard: %s", a.Code)
+	if resp.Code != wire.OK {
+		return nil, fmt.Errorf("read the local replica of the meta shard: %s", resp.Code)
 	}
 	var rows []placement.Row
-	for page, _ := a.Page(); len(page) > 0; {
+	for page, _ := resp.Page(); len(page) > 0; {
 		var row wire.Row
 		rest, err := wire.DecodeRow(page, &row)
 		if err != nil {

@@ -140,7 +140,7 @@ func increment(key string) wire.Sub {
 func batch(steps ...wire.Sub) wire.Op {
 	op := wire.Op{
 		Code: wire.OpBatch, Flags: wire.FlagSession, Key: steps[0].Key,
-		Session: wire.Session{Slot: mathrand.Uint64(), Sequence: 1, Born: wire.StampAt(time.Now())},
+		Session: wire.Session{Slot: mathrand.Uint64(), Sequence: 1, Born: wire.TimestampAt(time.Now())},
 	}
 	for _, s := range steps {
 		op.Value = s.Append(op.Value)
@@ -172,35 +172,35 @@ func writeUnderSessions(ctx context.Context, r *router.Router, name string, out 
 }
 
 // prepare leaves three batches over two shards unresolved. Each increments a/batch/NAME and z/batch/NAME. Only the batch of which
-// both parts are prepared has happened, and only that one is printed with a version.
+// both participants are prepared has happened, and only that one is printed with a version.
 func prepare(ctx context.Context, r *router.Router, out *json.Encoder) error {
 	for _, b := range []struct {
-		name  string
-		parts []int
+		name         string
+		participants []int
 	}{{"both", []int{0, 1}}, {"first", []int{0}}, {"second", []int{1}}} {
 		op := batch(increment("a/batch/"+b.name), increment("z/batch/"+b.name))
-		pieces, err := r.Cut(ctx, op.Value)
+		pieces, err := r.Divide(ctx, op.Value)
 		if err != nil || len(pieces) != 2 {
-			return errors.Join(fmt.Errorf("%s: the batch has %d parts, want 2", b.name, len(pieces)), err)
+			return errors.Join(fmt.Errorf("%s: the batch has %d participants, want 2", b.name, len(pieces)), err)
 		}
 		var id wire.TxnID
-		binary.BigEndian.PutUint64(id[:], wire.StampAt(time.Now()))
+		binary.BigEndian.PutUint64(id[:], wire.TimestampAt(time.Now()))
 		rand.Read(id[8:])
 		result := write{Name: b.name, Op: op.Append(nil)}
-		for _, n := range b.parts {
+		for _, n := range b.participants {
 			// The timeout is the longest that a real coordinator sets. The nodes must be killed before it ends.
-			part := wire.Part{
-				ID: id, Number: uint16(n), Patience: 16 * time.Second, Coordinator: 1,
+			participant := wire.Participant{
+				ID: id, Number: uint16(n), RecoveryTimeout: 16 * time.Second, Coordinator: 1,
 				Spans: []wire.Span{pieces[0].Span, pieces[1].Span}, Steps: pieces[n].Steps,
 			}
 			if n == 0 {
-				part.Session = op.Session
+				participant.Session = op.Session
 			}
-			got, err := r.Do(ctx, wire.Op{Code: wire.OpPrepare, Key: pieces[n].Span.Start, Value: part.Encode()})
+			got, err := r.Do(ctx, wire.Op{Code: wire.OpPrepare, Key: pieces[n].Span.Start, Value: participant.Encode()})
 			if err != nil || got.Code != wire.OK {
-				return errors.Join(fmt.Errorf("%s: prepare part %d: %s", b.name, n, got.Code), err)
+				return errors.Join(fmt.Errorf("%s: prepare participant %d: %s", b.name, n, got.Code), err)
 			}
-			if len(b.parts) == len(pieces) {
+			if len(b.participants) == len(pieces) {
 				result.Code, result.Version = got.Code.String(), max(result.Version, got.Arg)
 			}
 		}

@@ -70,7 +70,7 @@ type Cluster struct {
 	byKey  *btree.BTreeG[*shard]
 	next   base.ShardID
 
-	view    *plan.View
+	view    *plan.ClusterView
 	planner *plan.Planner
 	sizes   plan.Growth
 	last    *plan.Round
@@ -130,7 +130,7 @@ func (c *Cluster) SetConfig(cfg plan.Config) { c.cfg = cfg.WithDefaults() }
 func (c *Cluster) Config() plan.Config { return c.cfg }
 
 // View returns what the planner knows.
-func (c *Cluster) View() *plan.View { return c.view }
+func (c *Cluster) View() *plan.ClusterView { return c.view }
 
 // Now is the virtual time.
 func (c *Cluster) Now() time.Duration { return c.now }
@@ -162,7 +162,7 @@ func (c *Cluster) logf(format string, args ...any) {
 // operators that are jobs in the meta shard. Transfers of leadership are forgotten.
 func (c *Cluster) Takeover(pause time.Duration) {
 	c.driverStarts = c.now + pause
-	c.view, c.planner, c.sizes = plan.NewView(), plan.NewPlanner(c.driverStarts), plan.Growth{}
+	c.view, c.planner, c.sizes = plan.NewClusterView(), plan.NewPlanner(c.driverStarts), plan.Growth{}
 	c.running = slices.DeleteFunc(c.running, func(r *runningOperator) bool { return !r.op.Kind.Job() })
 	for _, s := range c.order {
 		s.full = true

@@ -275,13 +275,13 @@ func (c *Cluster) survivesAnyZone(sh *shard) bool {
 
 func TestAShardThatCannotGetFiveVotersStillSurvivesAZone(t *testing.T) {
 	for name, tc := range map[string]struct {
-		spoil func(*Cluster) // n5
-		tries bool           // only an attempt shows that n5 takes no replica
+		spoil    func(*Cluster) // n5
+		attempts bool           // only an attempt shows that n5 takes no replica
 	}{
 		"full":           {spoil: func(c *Cluster) { c.SetCapacity(5, 1<<20) }},
 		"silent":         {spoil: func(c *Cluster) { c.Lose(5) }},
 		"decommissioned": {spoil: func(c *Cluster) { c.Commission(5, plan.Decommissioning) }},
-		"refuses":        {spoil: func(c *Cluster) { c.SetRefuses(5, true) }, tries: true},
+		"refuses":        {spoil: func(c *Cluster) { c.SetRefuses(5, true) }, attempts: true},
 	} {
 		c := New(plan.Config{Off: plan.PartReplicas | plan.PartMerge}, Options{})
 		for _, zone := range "abcab" {
@@ -292,7 +292,7 @@ func TestAShardThatCannotGetFiveVotersStillSurvivesAZone(t *testing.T) {
 		c.Run(20 * time.Second)
 		c.cfg.Rules = &plan.Uniform{Voters: 5, Levels: plan.DefaultLevels()}
 		c.Run(5 * time.Minute)
-		if added := c.Stats().Done[plan.OpAdd]; (added > 0) != tc.tries {
+		if added := c.Stats().Done[plan.OpAdd]; (added > 0) != tc.attempts {
 			t.Errorf("%s: %d voters were added", name, added)
 		}
 		for _, sh := range c.shards {

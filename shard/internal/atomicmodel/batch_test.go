@@ -3,59 +3,59 @@ package atomicmodel
 import "slices"
 
 const (
-	basePatience = 60
-	maxPatience  = 16 * basePatience
-	resolveTime  = 150
+	baseRecoveryTimeout = 60
+	maxRecoveryTimeout  = 16 * baseRecoveryTimeout
+	resolveTime         = 150
 )
 
 // coordinator runs one copy of a batch.
 type coordinator struct {
 	*process
-	batch    *request
-	id       tryID // of the last try
-	patience int
-	ordered  bool // a try has met a lock
-	unsure   bool // a Seal has said "not prepared", which it also says of a try that is long over
+	batch           *request
+	id              attemptID // of the last try
+	recoveryTimeout int
+	ordered         bool // a try has met a lock
+	unsure          bool // a Seal has said "not prepared", which it also says of a try that is long over
 }
 
 // outcome is what a try has come to. Of the outcomes of its parts the highest counts.
 type outcome int
 
 const (
-	tryCommitted outcome = iota
-	tryLocked
-	tryRecut
-	trySealed
-	tryFailed
-	tryConflict
-	tryAnswered // by the head, for the session
-	tryUndecided
+	attemptCommitted outcome = iota
+	attemptLocked
+	attemptRecut
+	attemptSealed
+	attemptFailed
+	attemptConflict
+	attemptAnswered // by the head, for the session
+	attemptUndecided
 )
 
-type try struct {
-	id      tryID
-	spans   []keySet // of all parts
-	locked  []keySet // spans of the parts that may be prepared
-	unknown []int    // parts whose Prepare has no answer
-	version int
-	outcome outcome
-	answer  answer
+type attempt struct {
+	id       attemptID
+	spans    []keySet // of all parts
+	locked   []keySet // spans of the parts that may be prepared
+	unknown  []int    // parts whose Prepare has no answer
+	version  int
+	outcome  outcome
+	response response
 }
 
-func (t *try) end(o outcome, a answer) {
-	if o > t.outcome {
-		t.outcome, t.answer = o, a
+func (at *attempt) end(o outcome, a response) {
+	if o > at.outcome {
+		at.outcome, at.response = o, a
 	}
 }
 
 func newCoordinator(p *process, batch *request) *coordinator {
 	p.mortal = true
 	p.setDeadline(p.w.oneOf(60, 400))
-	return &coordinator{process: p, batch: batch, patience: basePatience}
+	return &coordinator{process: p, batch: batch, recoveryTimeout: baseRecoveryTimeout}
 }
 
 func coordinate(p *process, l *leader, batch *request) {
-	if batch.steps.stamps() && p.w.has(t22) {
+	if batch.steps.hasStampedPut() && p.w.has(t22) {
 		batch.reply = afterRaising(p.w, p.node, batch.reply)
 	}
 	if batch.shared && !batch.resent {
@@ -70,113 +70,113 @@ func coordinate(p *process, l *leader, batch *request) {
 
 // run uses two-phase commit.
 func (c *coordinator) run() {
-	t := c.attempts()
-	c.batch.reply(c.answer(t))
+	a := c.attempts()
+	c.batch.reply(c.response(a))
 	c.setDeadline(resolveTime)
-	c.release(t)
+	c.release(a)
 }
 
 // attempts returns the last try.
-func (c *coordinator) attempts() *try {
-	t := c.try()
-	for t.outcome > tryCommitted && t.outcome < tryFailed && !c.timedOut() &&
+func (c *coordinator) attempts() *attempt {
+	a := c.attempt()
+	for a.outcome > attemptCommitted && a.outcome < attemptFailed && !c.timedOut() &&
 		(!c.unsure || c.batch.session.sequence != 0 || !c.w.has(a5NoSession)) {
-		c.release(t)
-		c.ordered = c.ordered || t.outcome == tryLocked
-		if t.outcome == trySealed {
-			c.patience = min(2*c.patience, maxPatience)
+		c.release(a)
+		c.ordered = c.ordered || a.outcome == attemptLocked
+		if a.outcome == attemptSealed {
+			c.recoveryTimeout = min(2*c.recoveryTimeout, maxRecoveryTimeout)
 		}
-		t = c.try()
+		a = c.attempt()
 	}
-	return t
+	return a
 }
 
-// answer returns what the client is told after the last try.
-func (c *coordinator) answer(t *try) answer {
+// response returns what the client is told after the last try.
+func (c *coordinator) response(at *attempt) response {
 	w, b := c.w, c.batch
-	if t.outcome == tryConflict && b.session.sequence != 0 {
+	if at.outcome == attemptConflict && b.session.sequence != 0 {
 		if !(b.resent && w.has(a5Resent) || c.unsure && w.has(a5Sealed)) {
-			return t.answer
+			return at.response
 		}
-		c.release(t)
-		a := c.do(op{code: opSettle, key: b.anchor(), session: b.session, result: t.answer.result, write: b.write})[0]
+		c.release(at)
+		a := c.do(op{code: opSettle, key: b.anchor(), session: b.session, result: at.response.result, write: b.write})[0]
 		if !a.decided() {
-			return answerOf(ambiguous)
+			return responseOf(ambiguous)
 		}
 		return a
 	}
-	if c.unsure && t.answer.status != ok && !t.answer.recorded && w.has(a5Ambiguous) {
-		return answerOf(ambiguous)
+	if c.unsure && at.response.status != ok && !at.response.recorded && w.has(a5Ambiguous) {
+		return responseOf(ambiguous)
 	}
-	return t.answer
+	return at.response
 }
 
-func (c *coordinator) release(t *try) {
-	if t.outcome == tryUndecided || len(t.locked) == 0 {
+func (c *coordinator) release(a *attempt) {
+	if a.outcome == attemptUndecided || len(a.locked) == 0 {
 		return
 	}
-	if t.outcome != tryCommitted {
-		t.version = 0
+	if a.outcome != attemptCommitted {
+		a.version = 0
 	}
-	if c.resolve(t.id, t.locked, t.version) {
-		if t.outcome == tryCommitted {
-			c.forget(t.id, t.locked)
+	if c.resolve(a.id, a.locked, a.version) {
+		if a.outcome == attemptCommitted {
+			c.forget(a.id, a.locked)
 		} else {
-			c.abortUnknown(t)
+			c.abortUnknown(a)
 		}
-		t.locked = nil
+		a.locked = nil
 	}
 }
 
 // abortUnknown ends the parts whose Prepare the aborting Resolve may have overtaken.
-func (c *coordinator) abortUnknown(t *try) {
-	for _, n := range t.unknown {
-		if c.do(sealOp(t.id, t.spans, n))[0].status == ok {
-			c.resolve(t.id, t.spans[n:n+1], 0)
+func (c *coordinator) abortUnknown(a *attempt) {
+	for _, n := range a.unknown {
+		if c.do(sealOp(a.id, a.spans, n))[0].status == ok {
+			c.resolve(a.id, a.spans[n:n+1], 0)
 		}
 	}
 }
 
-func (c *coordinator) try() *try {
+func (c *coordinator) attempt() *attempt {
 	w := c.w
-	if c.id.born == 0 || w.has(t2Name) || c.patience > basePatience { // a sealed name is of no use even without the rule
+	if c.id.born == 0 || w.has(t2Name) || c.recoveryTimeout > baseRecoveryTimeout { // a sealed name is of no use even without the rule
 		c.node.born = max(c.node.born, c.node.clock(w)) + 1
-		c.id = tryID{c.node.born, w.newID()}
+		c.id = attemptID{c.node.born, w.newID()}
 	}
-	t := &try{id: c.id}
-	spans := c.cut()
-	if i := c.torn(spans); i >= 0 && w.has(freshCut) { // the routes may be older than a merge
+	a := &attempt{id: c.id}
+	spans := c.divide()
+	if i := c.torn(spans); i >= 0 && w.has(freshDivision) { // the routes may be older than a merge
 		c.node.lookUp(w, c.batch.steps[i].keys.first())
-		spans = c.cut()
+		spans = c.divide()
 	}
 	if i := c.torn(spans); i >= 0 {
 		c.batch.write.torn = true
-		t.end(tryConflict, answer{result: result{status: conflict, step: i}})
-		return t
+		a.end(attemptConflict, response{result: result{status: conflict, step: i}})
+		return a
 	}
-	t.spans = spans
-	c.prepare(t, spans)
-	if t.outcome == tryCommitted && len(t.unknown) > 0 {
+	a.spans = spans
+	c.prepare(a, spans)
+	if a.outcome == attemptCommitted && len(a.unknown) > 0 {
 		version, known := 0, true
 		if w.has(t3Seal) {
-			version, known = c.seal(t.id, spans, t.unknown)
+			version, known = c.seal(a.id, spans, a.unknown)
 		}
 		if !known {
-			t.end(tryUndecided, answerOf(ambiguous))
+			a.end(attemptUndecided, responseOf(ambiguous))
 		} else if version == 0 {
 			c.unsure = true
-			t.end(trySealed, answerOf(refused))
+			a.end(attemptSealed, responseOf(refused))
 		}
-		t.version = max(t.version, version)
+		a.version = max(a.version, version)
 	}
-	if t.outcome == tryCommitted {
-		t.answer.result = result{status: ok, version: t.version}
+	if a.outcome == attemptCommitted {
+		a.response.result = result{status: ok, version: a.version}
 	}
-	return t
+	return a
 }
 
-// cut returns the spans of the parts, by the routes that the node has.
-func (c *coordinator) cut() (spans []keySet) {
+// divide returns the spans of the parts, by the routes that the node has.
+func (c *coordinator) divide() (spans []keySet) {
 	for rest := c.batch.steps.keys(); rest != 0; {
 		keys := rest & c.node.locate(c.w, rest.first()).keys
 		spans, rest = append(spans, span(keys.first(), keys.end())), rest&^keys
@@ -192,12 +192,12 @@ func (c *coordinator) torn(spans []keySet) int {
 }
 
 // prepare sends the parts all at once, or one by one.
-func (c *coordinator) prepare(t *try, spans []keySet) {
-	b, ops, facts := c.batch, make([]op, len(spans)), &tryFacts{stamps: make([]int, len(spans))}
+func (c *coordinator) prepare(at *attempt, spans []keySet) {
+	b, ops, facts := c.batch, make([]op, len(spans)), &attemptFacts{timestamps: make([]int, len(spans))}
 	for i, keys := range spans {
 		ops[i] = op{
-			code: opPrepare, key: keys.first(), id: t.id, number: i, spans: []keySet{spans[0], keys}, steps: b.steps.within(keys),
-			noWait: !c.ordered && i < len(spans)-1 && c.w.has(t6NoWait), patience: c.patience, write: b.write, try: facts,
+			code: opPrepare, key: keys.first(), id: at.id, number: i, spans: []keySet{spans[0], keys}, steps: b.steps.within(keys),
+			noWait: !c.ordered && i < len(spans)-1 && c.w.has(t6NoWait), recoveryTimeout: c.recoveryTimeout, write: b.write, attempt: facts,
 		}
 	}
 	ops[0].spans, ops[0].session = spans, b.session
@@ -215,43 +215,43 @@ func (c *coordinator) prepare(t *try, spans []keySet) {
 	}
 	for round := range slices.Chunk(ops, together) {
 		for i, a := range c.do(round...) {
-			c.take(t, round[i].number, spans[round[i].number], a)
+			c.take(at, round[i].number, spans[round[i].number], a)
 		}
-		if t.outcome != tryCommitted {
+		if at.outcome != attemptCommitted {
 			return
 		}
 	}
 }
 
 // take notes the answer to a Prepare.
-func (c *coordinator) take(t *try, number int, keys keySet, a answer) {
+func (c *coordinator) take(at *attempt, number int, keys keySet, a response) {
 	switch {
 	case a.recorded, a.status == expired:
-		t.end(tryAnswered, a)
+		at.end(attemptAnswered, a)
 	case a.status == ok:
-		t.locked, t.version = append(t.locked, keys), max(t.version, a.version)
+		at.locked, at.version = append(at.locked, keys), max(at.version, a.version)
 	case a.status == ambiguous:
-		t.locked, t.unknown = append(t.locked, keys), append(t.unknown, number)
+		at.locked, at.unknown = append(at.locked, keys), append(at.unknown, number)
 	case a.status == conflict:
-		t.end(tryConflict, a)
+		at.end(attemptConflict, a)
 	case a.status == locked:
-		t.end(tryLocked, a)
-	case a.status == staleCut:
-		t.end(tryRecut, answerOf(refused))
+		at.end(attemptLocked, a)
+	case a.status == staleDivision:
+		at.end(attemptRecut, responseOf(refused))
 	case a.status == sealed:
 		c.node.born = max(c.node.born, a.version)
-		t.end(trySealed, answerOf(refused))
+		at.end(attemptSealed, responseOf(refused))
 	default:
-		t.end(tryFailed, a)
+		at.end(attemptFailed, a)
 	}
 }
 
-func sealOp(id tryID, spans []keySet, number int) op {
+func sealOp(id attemptID, spans []keySet, number int) op {
 	return op{code: opSeal, key: spans[number].first(), id: id, number: number}
 }
 
 // seal returns the highest version of some parts, or 0 if one of them is not prepared.
-func (p *process) seal(id tryID, spans []keySet, numbers []int) (version int, known bool) {
+func (p *process) seal(id attemptID, spans []keySet, numbers []int) (version int, known bool) {
 	var ops []op
 	for _, n := range numbers {
 		ops = append(ops, sealOp(id, spans, n))
@@ -263,10 +263,10 @@ func (p *process) seal(id tryID, spans []keySet, numbers []int) (version int, kn
 			missing = true
 		case a.status != ok:
 			known = false
-		case a.part.state == committed:
-			return a.part.version, true
+		case a.participant.state == committed:
+			return a.participant.version, true
 		default:
-			version = max(version, a.part.version)
+			version = max(version, a.participant.version)
 		}
 	}
 	if missing {
@@ -276,7 +276,7 @@ func (p *process) seal(id tryID, spans []keySet, numbers []int) (version int, kn
 }
 
 // resolve ends a try in all shards that have keys of spans, and reports whether all have confirmed that.
-func (p *process) resolve(id tryID, spans []keySet, version int) bool {
+func (p *process) resolve(id attemptID, spans []keySet, version int) bool {
 	confirmed := true
 	for len(spans) > 0 {
 		var ops []op
@@ -297,7 +297,7 @@ func (p *process) resolve(id tryID, spans []keySet, version int) bool {
 	return confirmed || !p.w.has(t4Confirm)
 }
 
-func (p *process) forget(id tryID, spans []keySet) {
+func (p *process) forget(id attemptID, spans []keySet) {
 	var ops []op
 	for _, keys := range spans {
 		ops = append(ops, op{code: opForget, key: keys.first(), id: id})
@@ -310,7 +310,7 @@ func (p *process) forget(id tryID, spans []keySet) {
 func recoverOverdue(w *world) {
 	for _, s := range w.shards {
 		l := s.leader
-		for _, record := range s.state.parts {
+		for _, record := range s.state.participants {
 			if l.recovering[record.id] || w.now < record.due && !w.fault(w.profile.impatience) || !w.has(recovery) {
 				continue
 			}
@@ -318,13 +318,13 @@ func recoverOverdue(w *world) {
 			w.spawn(l.node, func(p *process) {
 				defer delete(l.recovering, record.id)
 				p.mortal = true
-				p.recoverTry(record)
+				p.recoverAttempt(record)
 			})
 		}
 	}
 }
 
-func (p *process) recoverTry(record part) {
+func (p *process) recoverAttempt(record participant) {
 	p.setDeadline(resolveTime)
 	spans, version, known := p.decide(record)
 	if p.setDeadline(resolveTime); !known || !p.resolve(record.id, spans, version) {
@@ -339,21 +339,21 @@ func (p *process) recoverTry(record part) {
 }
 
 // decide returns the version of a try, or 0 if it is aborted or over, and the spans of its parts as far as they are known.
-func (p *process) decide(record part) (spans []keySet, version int, known bool) {
+func (p *process) decide(record participant) (spans []keySet, version int, known bool) {
 	a := p.do(sealOp(record.id, record.spans, 0))[0]
-	head := a.part
+	primary := a.participant
 	switch {
 	case a.status != ok:
 		return []keySet{record.span()}, 0, a.status == notPrepared
-	case head.state == committed || len(head.spans) == 1:
-		return head.spans, head.version, true
+	case primary.state == committed || len(primary.spans) == 1:
+		return primary.spans, primary.version, true
 	}
 	var others []int
-	for n := 1; n < len(head.spans); n++ {
+	for n := 1; n < len(primary.spans); n++ {
 		others = append(others, n)
 	}
-	if version, known = p.seal(record.id, head.spans, others); version != 0 {
-		version = max(version, head.version)
+	if version, known = p.seal(record.id, primary.spans, others); version != 0 {
+		version = max(version, primary.version)
 	}
-	return head.spans, version, known
+	return primary.spans, version, known
 }

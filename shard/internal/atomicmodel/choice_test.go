@@ -92,19 +92,19 @@ func (c *choice) fromProbes(wholeNodes bool) bool {
 	c.nodes = nil
 	for rest := c.keys; rest != 0; {
 		piece := rest & w.shardOf(rest.first()).state.keys
-		stamp := c.probe(piece, false)
-		if stamp == 0 {
+		timestamp := c.probe(piece, false)
+		if timestamp == 0 {
 			return false
 		}
 		l := w.shardOf(piece.first()).leader
-		floor := stamp
+		floor := timestamp
 		if c.shareable {
 			floor = max(floor, l.clockFloor())
 		}
 		if wholeNodes {
-			stamp = max(stamp, l.node.timestamp)
+			timestamp = max(timestamp, l.node.timestamp)
 		}
-		c.version, c.floor, c.due = max(c.version, stamp), min(c.floor, floor), min(c.due, l.node.clock(w))
+		c.version, c.floor, c.due = max(c.version, timestamp), min(c.floor, floor), min(c.due, l.node.clock(w))
 		rest &^= piece
 	}
 	w.seen["version from probes"]++
@@ -255,8 +255,8 @@ func (c *client) opening(keys, page keySet) (_ []read, version int) {
 		return nil, 0
 	}
 	w.seen["version from an opening"]++
-	w.oracle.responded(promise{keys: keys, version: st.stamp})
-	return []read{{keys: page, page: true, rows: st.rows}}, st.stamp
+	w.oracle.responded(promise{keys: keys, version: st.timestamp})
+	return []read{{keys: page, page: true, rows: st.rows}}, st.timestamp
 }
 
 // confirm repeats a tentative page, and reports whether it has as many rows as before, and the same highest version.

@@ -145,7 +145,7 @@ func (c *client) write(reads []read, writes steps) status {
 	}
 	w.logf("write %d begins: session %v, steps %v", o.write.id, o.session, o.steps)
 	res := c.send(o)
-	w.oracle.answered(o.write, res)
+	w.oracle.checkResult(o.write, res)
 	return res.status
 }
 
@@ -171,7 +171,7 @@ func (c *client) send(o op) result {
 			o.resent = true
 		case a.status == expired:
 			c.correction = a.version - c.node.clock(w)
-			if o.resent && w.has(a3SameStamp) {
+			if o.resent && w.has(a3SameTimestamp) {
 				return result{status: ambiguous}
 			}
 			o.session.born = a.version

@@ -18,10 +18,10 @@ type reservation struct {
 }
 
 // survey reserves the shard, and answers with its state.
-func (l *leader) survey(id int) answer {
+func (l *leader) survey(id int) response {
 	w := l.w
 	if l.state().frozen && w.has(c2Frozen) {
-		return answerOf(refused)
+		return responseOf(refused)
 	}
 	if res := l.reserved[id]; res == nil {
 		l.reserved[id] = &reservation{number: w.newID(), described: l.state()}
@@ -33,14 +33,14 @@ func (l *leader) survey(id int) answer {
 	} else {
 		res.again = true
 	}
-	return answer{result: result{status: ok, version: l.reserved[id].number}, view: l.state(), from: l}
+	return response{result: result{status: ok, version: l.reserved[id].number}, view: l.state(), from: l}
 }
 
 // holdReserved stops the log. Its answer has a state only if the log has grown since the survey.
-func (l *leader) holdReserved(id int) answer {
+func (l *leader) holdReserved(id int) response {
 	res := l.reserved[id]
 	if res == nil {
-		return answerOf(refused)
+		return responseOf(refused)
 	}
 	l.w.oracle.keptItsKeys(res.described, l.state())
 	a := l.hold(id)
@@ -61,7 +61,7 @@ func (l *leader) releaseReserved(r *request) {
 	if res == nil || !res.held {
 		l.endHold(r.hold)
 		delete(l.reserved, r.hold)
-		r.reply(answerOf(refused))
+		r.reply(responseOf(refused))
 		return
 	}
 	grown := l.state() != res.described
@@ -72,9 +72,9 @@ func (l *leader) releaseReserved(r *request) {
 	w.after(w.upTo(10), func() {
 		delete(l.reserved, r.hold)
 		if grown && w.has(c3Grown) || !l.hasLease() && w.has(c3Term) {
-			r.reply(answerOf(refused))
+			r.reply(responseOf(refused))
 		} else {
-			r.reply(answerOf(ok))
+			r.reply(responseOf(ok))
 		}
 	})
 }

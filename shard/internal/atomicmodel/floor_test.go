@@ -45,13 +45,13 @@ func (p *process) raiseFloor(rt route, keys keySet, at int, locks bool) bool {
 }
 
 func newRaise(epoch int) *request {
-	return &request{op: op{code: opRaise}, epoch: epoch, reply: func(answer) {}}
+	return &request{op: op{code: opRaise}, epoch: epoch, reply: func(response) {}}
 }
 
 // outlasts reports whether every later leader will give its writes versions above at.
 func (l *leader) outlasts(at int) bool {
 	w, n := l.w, l.node
-	if l.state().stamp >= at || !w.has(t19Logged) {
+	if l.state().timestamp >= at || !w.has(t19Logged) {
 		return true
 	}
 	if n.ceiling < at || (n.peerCeiling < at && w.has(t19Quorum)) {
@@ -77,8 +77,8 @@ func (l *leader) undecided(keys keySet, at int, locks bool) (n int) {
 	if !locks {
 		return n
 	}
-	for _, p := range l.state().parts {
-		count(p.steps, p.version, t18Parts)
+	for _, p := range l.state().participants {
+		count(p.steps, p.version, t18Participants)
 	}
 	for _, in := range l.intents {
 		if !in.ended {
@@ -92,7 +92,7 @@ func (l *leader) undecided(keys keySet, at int, locks bool) (n int) {
 // flight, so the model takes it through the log in one step.
 func (l *leader) logFloor(r rule) {
 	l.flush()
-	if st := l.state(); l.floor > st.stamp && l.w.has(r) {
+	if st := l.state(); l.floor > st.timestamp && l.w.has(r) {
 		l.w.seen["floor logged at a boundary"]++
 		l.appendEntry(newRaise(st.epoch))
 		l.flush()

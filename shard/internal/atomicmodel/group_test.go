@@ -45,17 +45,17 @@ func joinGroup(p *process, batch *request) {
 	}
 	n.line = nil
 	c := newCoordinator(p, group)
-	t := c.attempts()
-	if t.outcome == tryCommitted && len(members) > 1 {
+	a := c.attempts()
+	if a.outcome == attemptCommitted && len(members) > 1 {
 		w.seen["group commit"]++
 	}
 	for _, m := range members {
-		if t.outcome == tryCommitted || t.outcome == tryUndecided {
-			m.reply(t.answer)
+		if a.outcome == attemptCommitted || a.outcome == attemptUndecided {
+			m.reply(a.response)
 		} else {
 			alone(m, c.unsure)
 		}
 	}
 	c.setDeadline(resolveTime)
-	c.release(t)
+	c.release(a)
 }

@@ -133,7 +133,7 @@ func (c *coordinator) commitWithIntent(l *leader) bool {
 	a := c.recheck(in, b.steps.within(in.checked))
 	if a.status == ok {
 		proposed = true
-		r.reply = func(result answer) {
+		r.reply = func(result response) {
 			a, in.ended = result, true
 			w.after(0, c.resume)
 		}
@@ -148,7 +148,7 @@ func (c *coordinator) commitWithIntent(l *leader) bool {
 }
 
 // recheck shows that conditions in other shards were all true at the start of its last round, and at the intent's version.
-func (c *coordinator) recheck(in *intent, conditions steps) answer {
+func (c *coordinator) recheck(in *intent, conditions steps) response {
 	w := c.w
 	before := make([]int, len(conditions))
 	for _, last := range []bool{false, true} {
@@ -167,20 +167,20 @@ func (c *coordinator) recheck(in *intent, conditions steps) answer {
 			rt := c.node.locate(w, s.keys.first())
 			switch {
 			case !rt.keys.covers(s.keys):
-				return answerOf(refused)
+				return responseOf(refused)
 			case last && w.has(t20Raise) && !c.raiseFloor(rt, s.keys, in.version, false), !c.serveRead(rt, &r):
-				return answerOf(refused)
+				return responseOf(refused)
 			case !s.holds(w, &r.rows):
-				return answer{result: result{status: conflict, step: s.index}}
+				return response{result: result{status: conflict, step: s.index}}
 			case last && mayComeAndGo && r.removed > before[i] && w.has(t15Twice):
-				return answerOf(refused)
+				return responseOf(refused)
 			case mayComeAndGo && r.removed >= in.version && w.has(t20Removed):
-				return answerOf(refused)
+				return responseOf(refused)
 			}
 			before[i] = r.before
 		}
 	}
-	return answerOf(ok)
+	return responseOf(ok)
 }
 
 // reserve adds a moment for a write of which nobody knows yet whether it will commit.

@@ -18,7 +18,7 @@ func newShard(w *world, st *state) *shard {
 // nextState adds an entry to the log, and returns the state that the entry is to change.
 func (s *shard) nextState() *state {
 	st := *s.state
-	st.parts, st.previous = slices.Clone(st.parts), s.state
+	st.participants, st.previous = slices.Clone(st.participants), s.state
 	s.state.next, s.state = &st, &st
 	return &st
 }
@@ -37,7 +37,7 @@ func (s *shard) elect() {
 		old.cutLog()
 	}
 	s.leader = &leader{
-		w: s.w, shard: s, node: s.w.anyNode(), reserved: map[int]*reservation{}, recovering: map[tryID]bool{}, resolving: map[tryID]int{},
+		w: s.w, shard: s, node: s.w.anyNode(), reserved: map[int]*reservation{}, recovering: map[attemptID]bool{}, resolving: map[attemptID]int{},
 	}
 	if old != nil {
 		s.w.logf("%v has a new leader", s.state.keys)
@@ -66,8 +66,8 @@ type leader struct {
 	intents    []*intent  // also those that have ended
 	holds      holds
 	reserved   map[int]*reservation
-	recovering map[tryID]bool
-	resolving  map[tryID]int // the versions of the Resolves in the inbox or in flight; 0 aborts
+	recovering map[attemptID]bool
+	resolving  map[attemptID]int // the versions of the Resolves in the inbox or in flight; 0 aborts
 }
 
 func (l *leader) hasLease() bool { return l.last == nil }
@@ -96,7 +96,7 @@ func (l *leader) receive(r *request) {
 	case r.code == opTransact && r.epoch == l.state().epoch: // even if it is deposed or frozen
 		w.spawn(l.node, func(p *process) { coordinate(p, l, r) })
 	case !l.serves(r), len(l.queue) >= w.profile.queueLimit && !(r.code.endsLocks() && w.has(t8)):
-		r.reply(answerOf(refused))
+		r.reply(responseOf(refused))
 	case r.code == opResolve:
 		// It shares the entry of the next write, unless that takes too long.
 		l.inbox, l.resolving[r.id] = append(l.inbox, r), r.version
@@ -107,7 +107,7 @@ func (l *leader) receive(r *request) {
 	case r.code == opBatch && w.fault(10): // the queue decides only the order: a new leader may not know all locks yet
 		l.propose(r)
 	case r.noWait && l.blocked(r):
-		r.reply(answerOf(locked))
+		r.reply(responseOf(locked))
 	default:
 		l.queue = append(l.queue, r)
 		if l.advance(); !r.granted {
@@ -120,7 +120,7 @@ func (l *leader) receive(r *request) {
 // ahead returns the requests in the queue that r has to wait for.
 func (l *leader) ahead(r *request) (out []*request) {
 	// After a merge a try may have two parts here, and those who wait may be waiting for the first.
-	passes := l.w.has(t6Pass) && slices.ContainsFunc(l.state().parts, func(p part) bool { return p.id == r.id })
+	passes := l.w.has(t6Pass) && slices.ContainsFunc(l.state().participants, func(p participant) bool { return p.id == r.id })
 	earlier := true
 	for _, o := range l.queue {
 		if o == r {
@@ -137,8 +137,8 @@ func (l *leader) blocked(r *request) bool {
 }
 
 // holders returns the parts whose locks r has to wait for. It need not wait for a part whose Resolve is ahead of it (T10).
-func (l *leader) holders(r *request) (out []part) {
-	for _, p := range l.state().parts {
+func (l *leader) holders(r *request) (out []participant) {
+	for _, p := range l.state().participants {
 		if _, resolving := l.resolving[p.id]; !resolving && p.steps.blocks(l.w, r.steps) {
 			out = append(out, p)
 		}

@@ -21,7 +21,7 @@ func (l *leader) commit() {
 		case l.holds.keepBack(w, r.code):
 			l.inbox = append(l.inbox, r)
 		case !l.serves(r), r.intent != nil && r.intent.spoiled:
-			l.finish(r, answerOf(refused))
+			l.finish(r, responseOf(refused))
 		case w.profile.versions:
 			l.appendEntry(r)
 			w.after(w.flightTime(), func() { l.applyFirst(min(1, len(l.log))) })
@@ -59,7 +59,7 @@ func (l *leader) highest() int {
 	if n := len(l.log); n > 0 {
 		return l.log[n-1].highest
 	}
-	return l.state().stamp
+	return l.state().timestamp
 }
 
 // applyNext commits the oldest entry in flight. One follower has appended it, and does not know yet that it is committed.
@@ -69,7 +69,7 @@ func (l *leader) applyNext() {
 	if w.profile.versions {
 		known := e.highest
 		if !w.has(t12Appended) {
-			known = l.state().stamp
+			known = l.state().timestamp
 		}
 		w.peerOf(l.node).cover(known)
 		l.node.cover(e.highest)
@@ -99,12 +99,12 @@ func (l *leader) cutLog() {
 		l.applyFirst(l.w.rng.IntN(len(l.log) + 1))
 	}
 	for _, e := range l.log {
-		l.finish(e.request, answerOf(refused))
+		l.finish(e.request, responseOf(refused))
 	}
 	l.log = nil
 }
 
-func (l *leader) finish(r *request, a answer) {
+func (l *leader) finish(r *request, a response) {
 	if r.code == opResolve {
 		delete(l.resolving, r.id)
 	}

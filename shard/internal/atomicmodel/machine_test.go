@@ -154,7 +154,7 @@ func (ss steps) writes() keySet { return ss.keysOf(put, remove) }
 func (ss steps) keys() keySet {
 	return ss.keysOf(put, remove, checkVersion, checkRange, member, putStamped)
 }
-func (ss steps) stamps() bool { return ss.keysOf(putStamped) != 0 }
+func (ss steps) hasStampedPut() bool { return ss.keysOf(putStamped) != 0 }
 
 // blocks reports whether the locks of ss keep o out.
 func (ss steps) blocks(w *world, o steps) bool {
@@ -178,21 +178,21 @@ type sessionRecord struct {
 	result         result
 }
 
-type tryID struct{ born, random int }
+type attemptID struct{ born, random int }
 
-type partState int
+type participantState int
 
 const (
-	piece partState = iota // steps that a split has cut off from their anchor
+	piece participantState = iota // steps that a split has cut off from their anchor
 	prepared
 	committed
 )
 
-// part is a shard's record of a part.
-type part struct {
-	id      tryID
+// participant is a shard's record of a part.
+type participant struct {
+	id      attemptID
 	number  int
-	state   partState
+	state   participantState
 	version int
 	session session
 	spans   []keySet // in the head those of all parts, in the others the head's and their own
@@ -200,7 +200,7 @@ type part struct {
 	due     int      // when recovery looks after it
 }
 
-func (p *part) span() keySet { return p.spans[min(p.number, 1)] }
+func (p *participant) span() keySet { return p.spans[min(p.number, 1)] }
 
 // state is a shard at one index of its log. Readers and snapshots keep old states.
 type state struct {
@@ -209,14 +209,14 @@ type state struct {
 	frozen bool
 
 	rows         rows
-	stamp        int
+	timestamp    int
 	removed      [maxKeys]int // no key was removed at a higher stamp
 	unlocked     [maxKeys]int // the stamp after the last merge, or the last write that held a lock on the key
 	open         int          // the lowest version that an intent may still commit with, or 0
 	history      history
 	sessions     [maxClients]sessionRecord
 	sessionFloor int
-	parts        []part
+	participants []participant
 	sealFloor    int
 	logFrom      int // the shard begins at the stamped key of this version, or 0
 	logEnd       int // the version of the last stamped key
@@ -224,9 +224,9 @@ type state struct {
 	previous, next *state
 }
 
-func (st *state) find(id tryID, number int) *part {
-	for i := range st.parts {
-		if p := &st.parts[i]; p.id == id && p.number == number {
+func (st *state) find(id attemptID, number int) *participant {
+	for i := range st.participants {
+		if p := &st.participants[i]; p.id == id && p.number == number {
 			return p
 		}
 	}
@@ -234,21 +234,21 @@ func (st *state) find(id tryID, number int) *part {
 }
 
 func (st *state) blocks(w *world, ss steps) bool {
-	return slices.ContainsFunc(st.parts, func(p part) bool { return p.steps.blocks(w, ss) })
+	return slices.ContainsFunc(st.participants, func(p participant) bool { return p.steps.blocks(w, ss) })
 }
 
 func (st *state) writeLocks() (keys keySet) {
-	for i := range st.parts {
-		keys |= st.parts[i].steps.writes()
+	for i := range st.participants {
+		keys |= st.participants[i].steps.writes()
 	}
 	return keys
 }
 
 // watermark returns a version up to which the shard has applied all writes. Every replica can tell it.
 func (st *state) watermark(w *world) int {
-	mark := st.stamp
-	for _, p := range st.parts {
-		if p.steps.writes() != 0 && w.has(watermarkParts) {
+	mark := st.timestamp
+	for _, p := range st.participants {
+		if p.steps.writes() != 0 && w.has(watermarkParticipants) {
 			mark = min(mark, p.version-1)
 		}
 	}
@@ -258,15 +258,15 @@ func (st *state) watermark(w *world) int {
 	return mark
 }
 
-func (st *state) apply(w *world, e *entry) answer {
+func (st *state) apply(w *world, e *entry) response {
 	o := &e.op
-	passed := o.intent != nil && o.version <= st.stamp
+	passed := o.intent != nil && o.version <= st.timestamp
 	heldOpen := st.open != 0 && st.open <= o.version
-	st.stamp, st.open = max(st.stamp+1, e.lowest()), e.open
+	st.timestamp, st.open = max(st.timestamp+1, e.lowest()), e.open
 	if passed {
 		w.seen["intent below the stamp"]++
 		if !heldOpen {
-			return answerOf(refused)
+			return responseOf(refused)
 		}
 	}
 	if a, isCopy := st.refuseCopy(w, o.session); isCopy {
@@ -285,40 +285,40 @@ func (st *state) apply(w *world, e *entry) answer {
 		w.seen["settled conflict"]++
 		w.oracle.decided(o.write, o.result)
 		st.record(w, o.session, o.result)
-		return answer{result: o.result}
+		return response{result: o.result}
 	case opForget:
-		st.parts = slices.DeleteFunc(st.parts, func(p part) bool { return p.id == o.id && len(p.steps) == 0 })
+		st.participants = slices.DeleteFunc(st.participants, func(p participant) bool { return p.id == o.id && len(p.steps) == 0 })
 	}
-	return answerOf(ok)
+	return responseOf(ok)
 }
 
 // refuseCopy answers a write that has happened before, or may have.
-func (st *state) refuseCopy(w *world, s session) (answer, bool) {
+func (st *state) refuseCopy(w *world, s session) (response, bool) {
 	if s.sequence == 0 {
-		return answer{}, false
+		return response{}, false
 	}
-	if st.stamp > st.sessionFloor+2*sessionAge {
-		st.expire(st.stamp - sessionAge)
+	if st.timestamp > st.sessionFloor+2*sessionAge {
+		st.expire(st.timestamp - sessionAge)
 	}
 	same := func(o session) bool { return o.slot == s.slot && o.sequence == s.sequence }
-	isHead := func(p part) bool {
+	isPrimary := func(p participant) bool {
 		isMember := slices.ContainsFunc(p.steps, func(o step) bool { return same(o.session) })
 		return (p.state == prepared && same(p.session)) || (isMember && w.has(t14KeepOut))
 	}
 	switch rec := st.sessions[s.slot]; {
 	case s.sequence == rec.sequence && w.has(a1Same):
 		w.seen["answer from a record"]++
-		return answer{result: rec.result, recorded: true}, true
+		return response{result: rec.result, recorded: true}, true
 	case s.sequence < rec.sequence && w.has(a1Lower):
-		return answer{result: result{status: ambiguous}, recorded: true}, true
-	case s.born <= st.sessionFloor && w.has(a3Floor), s.born > st.stamp+sessionAhead && w.has(a3Ahead):
+		return response{result: result{status: ambiguous}, recorded: true}, true
+	case s.born <= st.sessionFloor && w.has(a3Floor), s.born > st.timestamp+sessionAhead && w.has(a3Ahead):
 		w.seen["expired session"]++
-		return answer{result: result{status: expired, version: max(st.stamp, st.sessionFloor+1)}}, true
-	case slices.ContainsFunc(st.parts, isHead) && w.has(a4KeepOut):
+		return response{result: result{status: expired, version: max(st.timestamp, st.sessionFloor+1)}}, true
+	case slices.ContainsFunc(st.participants, isPrimary) && w.has(a4KeepOut):
 		w.seen["copy behind a head"]++
-		return answerOf(locked), true
+		return responseOf(locked), true
 	}
-	return answer{}, false
+	return response{}, false
 }
 
 func (st *state) record(w *world, s session, res result) {
@@ -348,7 +348,7 @@ func (st *state) check(w *world, ss steps) result {
 	if st.blocks(w, ss) {
 		return result{status: locked}
 	}
-	if ss.stamps() && st.stamp < st.logFrom && w.has(t21Owner) {
+	if ss.hasStampedPut() && st.timestamp < st.logFrom && w.has(t21Owner) {
 		w.seen["stamped put below its shard"]++
 		return result{status: refused}
 	}
@@ -357,7 +357,7 @@ func (st *state) check(w *world, ss steps) result {
 			return result{status: conflict, step: s.index}
 		}
 	}
-	return result{status: ok, version: st.stamp}
+	return result{status: ok, version: st.timestamp}
 }
 
 func (st *state) write(w *world, ss steps, version int) {
@@ -365,7 +365,7 @@ func (st *state) write(w *world, ss steps, version int) {
 	st.rows.write(ss, version)
 	st.history.add(ss, version, w.now)
 	st.noteRemoved(ss.keysOf(remove))
-	if ss.stamps() {
+	if ss.hasStampedPut() {
 		w.oracle.stamped(st, version)
 		st.logEnd = max(st.logEnd, version)
 	}
@@ -373,24 +373,24 @@ func (st *state) write(w *world, ss steps, version int) {
 
 func (st *state) noteUnlocked(keys keySet) {
 	for k := range keys.all() {
-		st.unlocked[k] = st.stamp
+		st.unlocked[k] = st.timestamp
 	}
 }
 
 func (st *state) noteRemoved(keys keySet) {
 	for k := range keys.all() {
-		st.removed[k] = st.stamp
+		st.removed[k] = st.timestamp
 	}
 }
 
-func (st *state) batch(w *world, o *op) answer {
+func (st *state) batch(w *world, o *op) response {
 	res := st.check(w, o.steps)
 	if res.status == ok && o.intent != nil {
-		st.stamp = max(st.stamp, o.version)
+		st.timestamp = max(st.timestamp, o.version)
 		st.noteUnlocked(o.steps.writes())
 		res.version = o.version
 		if !w.has(t20Fixed) {
-			res.version = st.stamp
+			res.version = st.timestamp
 		}
 	}
 	if res.status == ok {
@@ -403,13 +403,13 @@ func (st *state) batch(w *world, o *op) answer {
 	if res.status == ok || res.status == conflict && w.has(a1Conflicts) || !w.has(a1OnlyResults) {
 		st.record(w, o.session, res)
 	}
-	return answer{result: res}
+	return response{result: res}
 }
 
-func (st *state) prepare(w *world, o *op) answer {
+func (st *state) prepare(w *world, o *op) response {
 	if o.id.born <= st.sealFloor {
 		w.seen["Prepare below the seal floor"]++
-		return answer{result: result{status: sealed, version: st.sealFloor}}
+		return response{result: result{status: sealed, version: st.sealFloor}}
 	}
 	for _, s := range o.steps {
 		if a, isCopy := st.refuseCopy(w, s.session); isCopy && w.has(t14Check) {
@@ -418,31 +418,31 @@ func (st *state) prepare(w *world, o *op) answer {
 	}
 	res := st.check(w, o.steps)
 	if res.status == ok {
-		st.parts = slices.DeleteFunc(st.parts, func(p part) bool { return p.id == o.id && p.number == o.number })
-		st.parts = append(st.parts, part{
-			id: o.id, number: o.number, state: prepared, version: st.stamp, session: o.session, spans: o.spans, steps: o.steps,
-			due: w.now + o.patience,
+		st.participants = slices.DeleteFunc(st.participants, func(p participant) bool { return p.id == o.id && p.number == o.number })
+		st.participants = append(st.participants, participant{
+			id: o.id, number: o.number, state: prepared, version: st.timestamp, session: o.session, spans: o.spans, steps: o.steps,
+			due: w.now + o.recoveryTimeout,
 		})
-		w.oracle.prepared(o, st.stamp)
+		w.oracle.prepared(o, st.timestamp)
 	}
-	return answer{result: res}
+	return response{result: res}
 }
 
-func (st *state) seal(w *world, o *op) answer {
-	for _, p := range st.parts {
+func (st *state) seal(w *world, o *op) response {
+	for _, p := range st.participants {
 		if p.id == o.id && p.state != piece && (p.number == o.number || !w.has(t1Number)) {
-			return answer{result: result{status: ok}, part: p}
+			return response{result: result{status: ok}, participant: p}
 		}
 	}
 	if w.has(t3Floor) {
 		st.sealFloor = max(st.sealFloor, o.id.born)
 	}
-	return answerOf(notPrepared)
+	return responseOf(notPrepared)
 }
 
-func (st *state) resolve(w *world, o *op) answer {
-	kept := st.parts[:0]
-	for _, p := range st.parts {
+func (st *state) resolve(w *world, o *op) response {
+	kept := st.participants[:0]
+	for _, p := range st.participants {
 		if p.id != o.id || len(p.steps) == 0 {
 			kept = append(kept, p)
 			continue
@@ -450,8 +450,8 @@ func (st *state) resolve(w *world, o *op) answer {
 		if o.version == 0 {
 			continue
 		}
-		if w.has(commitStamp) {
-			st.stamp = max(st.stamp, o.version)
+		if w.has(commitTimestamp) {
+			st.timestamp = max(st.timestamp, o.version)
 		}
 		st.write(w, p.steps, o.version)
 		st.noteUnlocked(p.steps.writes())
@@ -468,8 +468,8 @@ func (st *state) resolve(w *world, o *op) answer {
 			kept = append(kept, p)
 		}
 	}
-	st.parts = kept
-	return answer{result: result{status: ok}, reach: st.keys.end()}
+	st.participants = kept
+	return response{result: result{status: ok}, reach: st.keys.end()}
 }
 
 // split keeps the keys below key, and returns the state of the others.
@@ -488,30 +488,30 @@ func (st *state) split(w *world, key int) *state {
 	case t3Split:
 		right.sealFloor = 0
 	case t1Locks:
-		right.parts = slices.DeleteFunc(right.parts, func(p part) bool { return p.state == piece })
+		right.participants = slices.DeleteFunc(right.participants, func(p participant) bool { return p.state == piece })
 	case t1Anchor:
-		for i := range right.parts {
-			right.parts[i].state = piece
+		for i := range right.participants {
+			right.participants[i].state = piece
 		}
 	}
 	return &right
 }
 
 func (st *state) narrow(keys keySet) {
-	whole := st.parts
-	st.keys, st.parts = st.keys&keys, nil
+	whole := st.participants
+	st.keys, st.participants = st.keys&keys, nil
 	for _, p := range whole {
 		if p.steps = p.steps.within(st.keys); !st.keys.has(p.span().first()) {
 			p.state, p.spans = piece, p.spans[:min(p.number, 1)+1]
 		}
 		if p.state != piece || len(p.steps) > 0 {
-			st.parts = append(st.parts, p)
+			st.participants = append(st.participants, p)
 		}
 	}
 }
 
 func (st *state) merge(w *world, right *state) {
-	st.keys, st.epoch, st.stamp = st.keys|right.keys, w.newID(), max(st.stamp, right.stamp)
+	st.keys, st.epoch, st.timestamp = st.keys|right.keys, w.newID(), max(st.timestamp, right.timestamp)
 	st.noteRemoved(st.keys)
 	st.noteUnlocked(st.keys)
 	st.rows.copyFrom(&right.rows, right.keys)
@@ -535,9 +535,9 @@ func (st *state) merge(w *world, right *state) {
 			ours.born = born
 		}
 	}
-	for _, p := range right.parts {
+	for _, p := range right.participants {
 		if ours := st.find(p.id, p.number); ours == nil {
-			st.parts = append(st.parts, p)
+			st.participants = append(st.participants, p)
 		} else if w.has(t1Unite) {
 			w.seen["part split and united"]++
 			ours.steps = slices.Concat(ours.steps, p.steps)

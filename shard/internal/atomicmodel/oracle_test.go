@@ -47,8 +47,8 @@ type sighting struct {
 	reads        []read
 }
 
-// tryFacts has the stamp at which each part of a try was prepared, or 0.
-type tryFacts struct{ stamps []int }
+// attemptFacts has the stamp at which each part of a try was prepared, or 0.
+type attemptFacts struct{ timestamps []int }
 
 func (o *oracle) moment() int  { return len(o.history) - 1 }
 func (o *oracle) truth() *rows { return &o.history[o.moment()] }
@@ -57,14 +57,14 @@ func allTrue(reads []read, truth *rows) bool {
 	return !slices.ContainsFunc(reads, func(r read) bool { return !r.rows.equal(truth, r.keys) })
 }
 
-func (o *oracle) prepared(prepare *op, stamp int) {
-	stamps := prepare.try.stamps
-	if stamps[prepare.number] != 0 {
+func (o *oracle) prepared(prepare *op, timestamp int) {
+	timestamps := prepare.attempt.timestamps
+	if timestamps[prepare.number] != 0 {
 		return // whatever harm this does shows in the rows
 	}
-	if stamps[prepare.number] = stamp; !slices.Contains(stamps, 0) {
+	if timestamps[prepare.number] = timestamp; !slices.Contains(timestamps, 0) {
 		o.w.seen["coordinated batch"]++
-		o.decided(prepare.write, result{status: ok, version: slices.Max(stamps)})
+		o.decided(prepare.write, result{status: ok, version: slices.Max(timestamps)})
 	}
 }
 
@@ -154,8 +154,8 @@ func (o *oracle) written(keys keySet, version int) {
 	}
 }
 
-// answered checks what the caller of a write is told.
-func (o *oracle) answered(wr *write, res result) {
+// checkResult checks what the caller of a write is told.
+func (o *oracle) checkResult(wr *write, res result) {
 	w := o.w
 	w.logf("write %d returns %v", wr.id, res)
 	changed := func(truth rows) bool { return !allTrue(wr.reads[res.step:res.step+1], &truth) }
@@ -175,7 +175,7 @@ func (o *oracle) answered(wr *write, res result) {
 			o.acknowledged[k] = max(o.acknowledged[k], res.version)
 		}
 		o.clients[wr.slot] = res.version
-		if wr.steps.stamps() {
+		if wr.steps.hasStampedPut() {
 			o.logAcknowledged = max(o.logAcknowledged, res.version)
 		}
 	}
@@ -197,8 +197,8 @@ func (o *oracle) checkSighting(s sighting) {
 }
 
 // applied checks the state and the answer after an entry.
-func (o *oracle) applied(st *state, a answer) {
-	if a.status == locked && len(st.parts) == 0 {
+func (o *oracle) applied(st *state, a response) {
+	if a.status == locked && len(st.participants) == 0 {
 		o.w.breaks("wrong answer: %v says locked, and has no locks", st.keys)
 	}
 	if o.w.profile.versions {
@@ -264,7 +264,7 @@ func (o *oracle) keptItsKeys(surveyed, now *state) {
 
 // stoodStill wants snapshots to leave the writers of a shard their share of the time.
 func (o *oracle) stoodStill(l *leader, ticks int) {
-	if o.stopped[l] += ticks; o.stopped[l] > holdLimit+o.w.now/(1+restFactor) {
+	if o.stopped[l] += ticks; o.stopped[l] > holdLimit+o.w.now/(1+coolDownFactor) {
 		o.w.breaks("starved writers: %v was held for %d of %d ticks", l.state().keys, o.stopped[l], o.w.now)
 	}
 }
@@ -277,8 +277,8 @@ func (o *oracle) checkEnd() {
 			o.w.breaks("no progress: %v is held or frozen, or has requests that wait", s.state.keys)
 		}
 		later := *s.state
-		if later.expire(later.stamp + sessionAge); later.sessions != [maxClients]sessionRecord{} {
-			o.w.breaks("lasting record: %v keeps %v long after stamp %d", later.keys, later.sessions, later.stamp)
+		if later.expire(later.timestamp + sessionAge); later.sessions != [maxClients]sessionRecord{} {
+			o.w.breaks("lasting record: %v keeps %v long after stamp %d", later.keys, later.sessions, later.timestamp)
 		}
 	}
 }

@@ -109,7 +109,7 @@ func (o *oracle) follows(wr *write) {
 	if version <= wr.after.own {
 		w.breaks("writes out of order: write %d gets %d, and its client's last write has got %d", wr.id, version, wr.after.own)
 	}
-	if wr.steps.stamps() && version <= wr.after.log {
+	if wr.steps.hasStampedPut() && version <= wr.after.log {
 		w.breaks("falling stamped key: write %d gets %d, and was sent after %d was acknowledged", wr.id, version, wr.after.log)
 	}
 	if len(wr.after.promises) > 0 {

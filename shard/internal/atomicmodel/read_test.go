@@ -74,7 +74,7 @@ func (p *process) serveRead(rt route, r *read) bool {
 		}
 		return applied
 	}
-	r.before = look().stamp
+	r.before = look().timestamp
 	intents := len(rt.leader.intents)
 	if rt.leader.intended(r.keys, intents) && w.has(t15Reads) {
 		return false
@@ -113,7 +113,7 @@ func (p *process) serveRead(rt route, r *read) bool {
 // readCommitted answers the read of a locked key from the part that holds the lock, if that is known to commit (T10).
 func (l *leader) readCommitted(locks *state, r *read) bool {
 	w := l.w
-	for _, p := range locks.parts {
+	for _, p := range locks.participants {
 		if p.steps.writes()&r.keys == 0 {
 			continue
 		}

@@ -81,27 +81,27 @@ func (c opCode) endsLocks() bool { return c == opSeal || c == opResolve || c == 
 
 // op is an operation for the shard of its key.
 type op struct {
-	code     opCode
-	key      int
-	to       *leader // if the route is not to decide
-	session  session
-	steps    steps
-	resent   bool     // Transact
-	anchored bool     // Transact: its session is at its lowest written key
-	shared   bool     // Transact: it may join a group
-	intent   *intent  // Batch
-	noWait   bool     // Prepare
-	id       tryID    // operations on parts
-	number   int      // Prepare, Seal
-	spans    []keySet // Prepare
-	version  int      // Resolve, where 0 aborts; Batch with an intent
-	result   result   // Settle
-	hold     int      // Hold, Release
-	patience int      // Prepare
+	code            opCode
+	key             int
+	to              *leader // if the route is not to decide
+	session         session
+	steps           steps
+	resent          bool      // Transact
+	anchored        bool      // Transact: its session is at its lowest written key
+	shared          bool      // Transact: it may join a group
+	intent          *intent   // Batch
+	noWait          bool      // Prepare
+	id              attemptID // operations on parts
+	number          int       // Prepare, Seal
+	spans           []keySet  // Prepare
+	version         int       // Resolve, where 0 aborts; Batch with an intent
+	result          result    // Settle
+	hold            int       // Hold, Release
+	recoveryTimeout int       // Prepare
 
 	// For the oracle. The protocol decides nothing by them.
-	write *write
-	try   *tryFacts
+	write   *write
+	attempt *attemptFacts
 }
 
 func (o op) String() string {
@@ -111,15 +111,15 @@ func (o op) String() string {
 type status string
 
 const (
-	ok          status = "ok"
-	conflict    status = "conflict"
-	ambiguous   status = "ambiguous"
-	refused     status = "refused" // an old route, a freeze, a limit or a deadline
-	locked      status = "locked"
-	expired     status = "expired"
-	sealed      status = "sealed"
-	notPrepared status = "not prepared"
-	staleCut    status = "stale cut"
+	ok            status = "ok"
+	conflict      status = "conflict"
+	ambiguous     status = "ambiguous"
+	refused       status = "refused" // an old route, a freeze, a limit or a deadline
+	locked        status = "locked"
+	expired       status = "expired"
+	sealed        status = "sealed"
+	notPrepared   status = "not prepared"
+	staleDivision status = "stale cut"
 )
 
 // result is what a session records of an answer.
@@ -131,23 +131,23 @@ type result struct {
 
 func (r result) decided() bool { return r.status == ok || r.status == conflict }
 
-type answer struct {
+type response struct {
 	result
-	recorded bool    // it comes from a session record
-	part     part    // Seal
-	reach    int     // Resolve: where the shard ends
-	view     *state  // Hold
-	from     *leader // Hold
+	recorded    bool        // it comes from a session record
+	participant participant // Seal
+	reach       int         // Resolve: where the shard ends
+	view        *state      // Hold
+	from        *leader     // Hold
 }
 
-func answerOf(s status) answer { return answer{result: result{status: s}} }
+func responseOf(s status) response { return response{result: result{status: s}} }
 
 // request is an operation that was sent once.
 type request struct {
 	op
 	epoch   int
 	after   int // a version that the write must exceed
-	reply   func(answer)
+	reply   func(response)
 	awaited bool // by its sender
 	granted bool // by the lock queue
 }
@@ -164,15 +164,15 @@ func (w *world) carry(deliver func()) {
 }
 
 // exchange sends operations at the same time and waits for their answers. One that does not come in time is ambiguous.
-func (p *process) exchange(ops ...op) []answer {
-	w, answers, open := p.w, make([]answer, len(ops)), len(ops)
+func (p *process) exchange(ops ...op) []response {
+	w, responses, open := p.w, make([]response, len(ops)), len(ops)
 	for i, o := range ops {
 		rt := p.node.locate(w, o.key)
 		if o.to != nil {
 			rt.leader = o.to
 		}
 		r := &request{op: o, epoch: rt.epoch, after: p.node.seen, awaited: true}
-		take := func(a answer) {
+		take := func(a response) {
 			if !r.awaited {
 				return
 			}
@@ -182,17 +182,17 @@ func (p *process) exchange(ops ...op) []answer {
 			if w.profile.storeFloors && a.status == ok && (r.code == opBatch || r.code == opTransact) {
 				p.node.seen = max(p.node.seen, a.version)
 			}
-			r.awaited, answers[i] = false, a
+			r.awaited, responses[i] = false, a
 			if open--; open == 0 {
 				p.resume()
 			}
 		}
-		r.reply = func(a answer) { w.carry(func() { take(a) }) }
+		r.reply = func(a response) { w.carry(func() { take(a) }) }
 		if !w.calm {
-			w.after(w.oneOf(20, 20, 80, 80, 400), func() { take(answerOf(ambiguous)) })
+			w.after(w.oneOf(20, 20, 80, 80, 400), func() { take(responseOf(ambiguous)) })
 		}
 		if o.code == opPrepare && !rt.keys.covers(o.steps.keys()) {
-			w.after(0, func() { take(answerOf(staleCut)) })
+			w.after(0, func() { take(responseOf(staleDivision)) })
 		} else {
 			w.carry(func() { rt.leader.receive(r) })
 		}
@@ -200,14 +200,14 @@ func (p *process) exchange(ops ...op) []answer {
 	if open > 0 {
 		p.suspend()
 	}
-	return answers
+	return responses
 }
 
 // do runs operations between nodes. It repeats in rounds what may be repeated, until the deadline.
-func (p *process) do(ops ...op) []answer {
-	answers, open := make([]answer, len(ops)), make([]int, len(ops))
+func (p *process) do(ops ...op) []response {
+	responses, open := make([]response, len(ops)), make([]int, len(ops))
 	for i := range ops {
-		answers[i], open[i] = answerOf(refused), i
+		responses[i], open[i] = responseOf(refused), i
 	}
 	for p.stumble(); len(open) > 0 && !p.timedOut(); p.stumble() {
 		round := make([]op, len(open))
@@ -215,14 +215,14 @@ func (p *process) do(ops ...op) []answer {
 			round[n] = ops[i]
 		}
 		for n, a := range p.exchange(round...) {
-			answers[open[n]] = a
+			responses[open[n]] = a
 		}
-		open = slices.DeleteFunc(open, func(i int) bool { return !p.repeats(&ops[i], &answers[i]) })
+		open = slices.DeleteFunc(open, func(i int) bool { return !p.repeats(&ops[i], &responses[i]) })
 	}
-	return answers
+	return responses
 }
 
-func (p *process) repeats(o *op, a *answer) bool {
+func (p *process) repeats(o *op, a *response) bool {
 	switch {
 	case a.recorded:
 		return false

@@ -6,141 +6,141 @@ type rule string
 const (
 	none rule = ""
 
-	a1Same        rule = "A1Same"        // the same number gets the recorded result
-	a1Lower       rule = "A1Lower"       // a lower number is refused
-	a1Conflicts   rule = "A1Conflicts"   // a failed condition is recorded too
-	a1OnlyResults rule = "A1OnlyResults" // a write that has met a lock is not recorded
-	a2Split       rule = "A2Split"       // a split copies the records
-	a2Sequence    rule = "A2Sequence"    // in a merge the higher number stays
-	a2Born        rule = "A2Born"        // in a merge the higher stamp stays
-	a3Floor       rule = "A3Floor"       // a write that is not born above the session floor is refused
-	a3Ahead       rule = "A3Ahead"       // a write that is born far ahead is refused
-	a3Highest     rule = "A3Highest"     // a record keeps the highest stamp of its slot
-	a3SameStamp   rule = "A3SameStamp"   // a write that may have happened gets no new stamp
-	a3Split       rule = "A3Split"       // a split copies the session floor
-	a3Merge       rule = "A3Merge"       // in a merge the higher session floor stays
-	a4KeepOut     rule = "A4KeepOut"     // a prepared head keeps other copies out
-	a4Record      rule = "A4Record"      // the commit of the head records the result
-	a5Resent      rule = "A5Resent"      // the conflict of a second copy is settled at the head
-	a5Sealed      rule = "A5Sealed"      // so is a conflict after a Seal has said "not prepared"
-	a5Ambiguous   rule = "A5Ambiguous"   // after such a Seal no other error is definite
-	a5NoSession   rule = "A5NoSession"   // after such a Seal a batch without a session is not tried again
+	a1Same          rule = "A1Same"        // the same number gets the recorded result
+	a1Lower         rule = "A1Lower"       // a lower number is refused
+	a1Conflicts     rule = "A1Conflicts"   // a failed condition is recorded too
+	a1OnlyResults   rule = "A1OnlyResults" // a write that has met a lock is not recorded
+	a2Split         rule = "A2Split"       // a split copies the records
+	a2Sequence      rule = "A2Sequence"    // in a merge the higher number stays
+	a2Born          rule = "A2Born"        // in a merge the higher stamp stays
+	a3Floor         rule = "A3Floor"       // a write that is not born above the session floor is refused
+	a3Ahead         rule = "A3Ahead"       // a write that is born far ahead is refused
+	a3Highest       rule = "A3Highest"     // a record keeps the highest stamp of its slot
+	a3SameTimestamp rule = "A3SameStamp"   // a write that may have happened gets no new stamp
+	a3Split         rule = "A3Split"       // a split copies the session floor
+	a3Merge         rule = "A3Merge"       // in a merge the higher session floor stays
+	a4KeepOut       rule = "A4KeepOut"     // a prepared head keeps other copies out
+	a4Record        rule = "A4Record"      // the commit of the head records the result
+	a5Resent        rule = "A5Resent"      // the conflict of a second copy is settled at the head
+	a5Sealed        rule = "A5Sealed"      // so is a conflict after a Seal has said "not prepared"
+	a5Ambiguous     rule = "A5Ambiguous"   // after such a Seal no other error is definite
+	a5NoSession     rule = "A5NoSession"   // after such a Seal a batch without a session is not tried again
 
-	t1Locks      rule = "T1Locks"      // in a split the locks go with their keys
-	t1Anchor     rule = "T1Anchor"     // in a split the state goes with the anchor
-	t1Unite      rule = "T1Unite"      // a merge unites the pieces of a part
-	t1Number     rule = "T1Number"     // one part does not answer for another
-	t2Name       rule = "T2Name"       // each try has a new name
-	t2Once       rule = "T2Once"       // a Prepare that may have arrived is not sent again
-	t3Seal       rule = "T3Seal"       // a Prepare without an answer is sealed, not taken as refused
-	t3Floor      rule = "T3Floor"      // "not prepared" raises the seal floor
-	t3Split      rule = "T3Split"      // a split copies the seal floor
-	t3Merge      rule = "T3Merge"      // in a merge the higher seal floor stays
-	t4Remember   rule = "T4Remember"   // a committed part keeps its record
-	t4Confirm    rule = "T4Confirm"    // Forget waits until all shards have confirmed the Resolve
-	t5           rule = "T5"           // a resolver goes on where the shard ends
-	t6NoWait     rule = "T6NoWait"     // of parts that go at once only the last may wait
-	t6Order      rule = "T6Order"      // parts that go one by one go in key order
-	t6Pass       rule = "T6Pass"       // a try that has a part in a shard does not queue behind those who wait there
-	t7Applied    rule = "T7Applied"    // a read waits for the applied index
-	t7Locks      rule = "T7Locks"      // a read heeds locks
-	t7Order      rule = "T7Order"      // it takes them before its view
-	t7Page       rule = "T7Page"       // a page also heeds the locks that came meanwhile
-	t7Descriptor rule = "T7Descriptor" // a read checks the descriptor after its view
-	t7Freeze     rule = "T7Freeze"     // a read checks the freeze
-	t7Lease      rule = "T7Lease"      // a read checks the lease
-	t8           rule = "T8"           // Seal, Resolve and Forget pass the limits
-	t9Twice      rule = "T9Twice"      // a View reads twice
-	t9Absent     rule = "T9Absent"     // an absent key counts as changed after a removal
-	t9Range      rule = "T9Range"      // so does a range
-	t10Commit    rule = "T10Commit"    // a read passes a lock only after a Resolve that commits has arrived
-	t10Value     rule = "T10Value"     // it then returns the row that the part writes
-	t11Interval  rule = "T11Interval"  // a run keeps a version at which all its reads hold
-	t11Removed   rule = "T11Removed"   // a result holds only from the last removal on
-	t11End       rule = "T11End"       // a run without writes ends with a check
-	t11Old       rule = "T11Old"       // ages do not end a run that has read an old row
-	t11Exact     rule = "T11Exact"     // the probe for a second run needs an instant without locks
-	t12Appended  rule = "T12Appended"  // a node's timestamp covers the entries that it has not applied
-	t12Wait      rule = "T12Wait"      // a probe waits for the locks that it finds
-	t12Unlocked  rule = "T12Unlocked"  // a reader of one shard checks its reads if a locked write was applied above its version
-	t12Intended  rule = "T12Intended"  // it also does if an intent is open
-	t14Check     rule = "T14Check"     // a Prepare checks the sessions of its members
-	t14KeepOut   rule = "T14KeepOut"   // while it is prepared, it keeps their copies out
-	t14Record    rule = "T14Record"    // its commit records their results
-	t14Anchor    rule = "T14Anchor"    // it does so in the shard of each member's lowest key
-	t14Apart     rule = "T14Apart"     // members do not conflict
-	t14Unsure    rule = "T14Unsure"    // a member inherits the doubt of a group that was sealed
-	t15Reads     rule = "T15Reads"     // a read heeds intents
-	t15Page      rule = "T15Page"      // a page also heeds those that came meanwhile
-	t15Probe     rule = "T15Probe"     // an exact probe waits for them
-	t15Twice     rule = "T15Twice"     // absent keys and ranges are checked twice, with no removal in between
-	t16Log       rule = "T16Log"       // a conflicting entry spoils an intent
-	t16Flight    rule = "T16Flight"    // it takes no lock while a conflicting entry is in flight
-	t16Hold      rule = "T16Hold"      // the end of a hold spoils it
-	t16Floor     rule = "T16Floor"     // its version is above those that it has read
-	t17Anchor    rule = "T17Anchor"    // two-phase commit keeps the session where an intent would
-	t17Resent    rule = "T17Resent"    // a second copy uses no intent
-	t18Floor     rule = "T18Floor"     // later entries get versions above a read
-	t18Flight    rule = "T18Flight"    // a read waits for the entries in flight that may get a version up to its own
-	t18Parts     rule = "T18Parts"     // it waits for such parts
-	t18Intents   rule = "T18Intents"   // and for such intents
-	t19Logged    rule = "T19Logged"    // a floor that no ceiling covers is logged before the read
-	t19Quorum    rule = "T19Quorum"    // a ceiling counts once a quorum has recorded it
-	t19Votes     rule = "T19Votes"     // votes carry ceilings
-	t19Durable   rule = "T19Durable"   // a ceiling outlasts a restart
-	t19Split     rule = "T19Split"     // the floor is logged before a split
-	t19Freeze    rule = "T19Freeze"    // and before a freeze
-	t19Confirm   rule = "T19Confirm"   // a tentative page is confirmed before the next
-	t20Fixed     rule = "T20Fixed"     // an intent commits with the version that it got with its locks
-	t20Floor     rule = "T20Floor"     // that version is above the floor
-	t20Resolve   rule = "T20Resolve"   // and above the Resolves that have arrived
-	t20Raise     rule = "T20Raise"     // a recheck raises the floor to it
-	t20Removed   rule = "T20Removed"   // a recheck fails after a removal that is not below it
-	t20Open      rule = "T20Open"      // a watermark stays below the open intents
-	t21Owner     rule = "T21Owner"     // a shard refuses a stamped put whose key may lie before its start
-	t21Split     rule = "T21Split"     // a split does not cut the keys that a prepared put can get
-	t21Lock      rule = "T21Lock"      // a scan of the log waits for such a put
-	t22          rule = "T22"          // a coordinator raises the floor of the log's shard before it responds
-	t23Flight    rule = "T23Flight"    // a node does not call an entry in flight visible
-	t23Floor     rule = "T23Floor"     // it raises its floor to what it calls visible
-	t23Round     rule = "T23Round"     // the version comes from a later round than that
-	t23Young     rule = "T23Young"     // a Commit checks the rows that were not visible
-	t24Own       rule = "T24Own"       // a node raises its floor to the timestamp that it reports
-	t24Clock     rule = "T24Clock"     // a probed leader raises its floor to the time that it reports
-	t24Ceiling   rule = "T24Ceiling"   // it reports that floor only if a ceiling covers it
-	t24Round     rule = "T24Round"     // a further round raises the floors that are below the version
-	t24Votes     rule = "T24Votes"     // votes carry the floors of nodes
-	t25Floor     rule = "T25Floor"     // a node raises its floor to the version that comes with a write
-	t25Pass      rule = "T25Pass"      // its coordinator passes that version on
-	t25Intent    rule = "T25Intent"    // an intent gets a version above the floor of its node
+	t1Locks         rule = "T1Locks"      // in a split the locks go with their keys
+	t1Anchor        rule = "T1Anchor"     // in a split the state goes with the anchor
+	t1Unite         rule = "T1Unite"      // a merge unites the pieces of a part
+	t1Number        rule = "T1Number"     // one part does not answer for another
+	t2Name          rule = "T2Name"       // each try has a new name
+	t2Once          rule = "T2Once"       // a Prepare that may have arrived is not sent again
+	t3Seal          rule = "T3Seal"       // a Prepare without an answer is sealed, not taken as refused
+	t3Floor         rule = "T3Floor"      // "not prepared" raises the seal floor
+	t3Split         rule = "T3Split"      // a split copies the seal floor
+	t3Merge         rule = "T3Merge"      // in a merge the higher seal floor stays
+	t4Remember      rule = "T4Remember"   // a committed part keeps its record
+	t4Confirm       rule = "T4Confirm"    // Forget waits until all shards have confirmed the Resolve
+	t5              rule = "T5"           // a resolver goes on where the shard ends
+	t6NoWait        rule = "T6NoWait"     // of parts that go at once only the last may wait
+	t6Order         rule = "T6Order"      // parts that go one by one go in key order
+	t6Pass          rule = "T6Pass"       // a try that has a part in a shard does not queue behind those who wait there
+	t7Applied       rule = "T7Applied"    // a read waits for the applied index
+	t7Locks         rule = "T7Locks"      // a read heeds locks
+	t7Order         rule = "T7Order"      // it takes them before its view
+	t7Page          rule = "T7Page"       // a page also heeds the locks that came meanwhile
+	t7Descriptor    rule = "T7Descriptor" // a read checks the descriptor after its view
+	t7Freeze        rule = "T7Freeze"     // a read checks the freeze
+	t7Lease         rule = "T7Lease"      // a read checks the lease
+	t8              rule = "T8"           // Seal, Resolve and Forget pass the limits
+	t9Twice         rule = "T9Twice"      // a View reads twice
+	t9Absent        rule = "T9Absent"     // an absent key counts as changed after a removal
+	t9Range         rule = "T9Range"      // so does a range
+	t10Commit       rule = "T10Commit"    // a read passes a lock only after a Resolve that commits has arrived
+	t10Value        rule = "T10Value"     // it then returns the row that the part writes
+	t11Interval     rule = "T11Interval"  // a run keeps a version at which all its reads hold
+	t11Removed      rule = "T11Removed"   // a result holds only from the last removal on
+	t11End          rule = "T11End"       // a run without writes ends with a check
+	t11Old          rule = "T11Old"       // ages do not end a run that has read an old row
+	t11Exact        rule = "T11Exact"     // the probe for a second run needs an instant without locks
+	t12Appended     rule = "T12Appended"  // a node's timestamp covers the entries that it has not applied
+	t12Wait         rule = "T12Wait"      // a probe waits for the locks that it finds
+	t12Unlocked     rule = "T12Unlocked"  // a reader of one shard checks its reads if a locked write was applied above its version
+	t12Intended     rule = "T12Intended"  // it also does if an intent is open
+	t14Check        rule = "T14Check"     // a Prepare checks the sessions of its members
+	t14KeepOut      rule = "T14KeepOut"   // while it is prepared, it keeps their copies out
+	t14Record       rule = "T14Record"    // its commit records their results
+	t14Anchor       rule = "T14Anchor"    // it does so in the shard of each member's lowest key
+	t14Apart        rule = "T14Apart"     // members do not conflict
+	t14Unsure       rule = "T14Unsure"    // a member inherits the doubt of a group that was sealed
+	t15Reads        rule = "T15Reads"     // a read heeds intents
+	t15Page         rule = "T15Page"      // a page also heeds those that came meanwhile
+	t15Probe        rule = "T15Probe"     // an exact probe waits for them
+	t15Twice        rule = "T15Twice"     // absent keys and ranges are checked twice, with no removal in between
+	t16Log          rule = "T16Log"       // a conflicting entry spoils an intent
+	t16Flight       rule = "T16Flight"    // it takes no lock while a conflicting entry is in flight
+	t16Hold         rule = "T16Hold"      // the end of a hold spoils it
+	t16Floor        rule = "T16Floor"     // its version is above those that it has read
+	t17Anchor       rule = "T17Anchor"    // two-phase commit keeps the session where an intent would
+	t17Resent       rule = "T17Resent"    // a second copy uses no intent
+	t18Floor        rule = "T18Floor"     // later entries get versions above a read
+	t18Flight       rule = "T18Flight"    // a read waits for the entries in flight that may get a version up to its own
+	t18Participants rule = "T18Parts"     // it waits for such parts
+	t18Intents      rule = "T18Intents"   // and for such intents
+	t19Logged       rule = "T19Logged"    // a floor that no ceiling covers is logged before the read
+	t19Quorum       rule = "T19Quorum"    // a ceiling counts once a quorum has recorded it
+	t19Votes        rule = "T19Votes"     // votes carry ceilings
+	t19Durable      rule = "T19Durable"   // a ceiling outlasts a restart
+	t19Split        rule = "T19Split"     // the floor is logged before a split
+	t19Freeze       rule = "T19Freeze"    // and before a freeze
+	t19Confirm      rule = "T19Confirm"   // a tentative page is confirmed before the next
+	t20Fixed        rule = "T20Fixed"     // an intent commits with the version that it got with its locks
+	t20Floor        rule = "T20Floor"     // that version is above the floor
+	t20Resolve      rule = "T20Resolve"   // and above the Resolves that have arrived
+	t20Raise        rule = "T20Raise"     // a recheck raises the floor to it
+	t20Removed      rule = "T20Removed"   // a recheck fails after a removal that is not below it
+	t20Open         rule = "T20Open"      // a watermark stays below the open intents
+	t21Owner        rule = "T21Owner"     // a shard refuses a stamped put whose key may lie before its start
+	t21Split        rule = "T21Split"     // a split does not cut the keys that a prepared put can get
+	t21Lock         rule = "T21Lock"      // a scan of the log waits for such a put
+	t22             rule = "T22"          // a coordinator raises the floor of the log's shard before it responds
+	t23Flight       rule = "T23Flight"    // a node does not call an entry in flight visible
+	t23Floor        rule = "T23Floor"     // it raises its floor to what it calls visible
+	t23Round        rule = "T23Round"     // the version comes from a later round than that
+	t23Young        rule = "T23Young"     // a Commit checks the rows that were not visible
+	t24Own          rule = "T24Own"       // a node raises its floor to the timestamp that it reports
+	t24Clock        rule = "T24Clock"     // a probed leader raises its floor to the time that it reports
+	t24Ceiling      rule = "T24Ceiling"   // it reports that floor only if a ceiling covers it
+	t24Round        rule = "T24Round"     // a further round raises the floors that are below the version
+	t24Votes        rule = "T24Votes"     // votes carry the floors of nodes
+	t25Floor        rule = "T25Floor"     // a node raises its floor to the version that comes with a write
+	t25Pass         rule = "T25Pass"      // its coordinator passes that version on
+	t25Intent       rule = "T25Intent"    // an intent gets a version above the floor of its node
 
-	c1Writes    rule = "C1Writes"    // a held shard takes no write
-	c1Resolve   rule = "C1Resolve"   // nor a Seal, Resolve or Forget
-	c1Limit     rule = "C1Limit"     // a hold ends by itself
-	c1Prepared  rule = "C1Prepared"  // a snapshot has the writes of open batches
-	c1AllParts  rule = "C1AllParts"  // but only if all their parts are prepared
-	c1Committed rule = "C1Committed" // a committed part counts as prepared
-	c2Cover     rule = "C2Cover"     // the held ranges cover what was asked
-	c2Frozen    rule = "C2Frozen"    // a frozen shard takes no hold
-	c3Written   rule = "C3Written"   // a hold reports the shards whose logs have grown since the survey
-	c3Same      rule = "C3Same"      // the hold belongs to the reservation that the survey has made
-	c3Grown     rule = "C3Grown"     // the end of a reserved shard's hold checks that its log has not grown
-	c3Term      rule = "C3Term"      // afterwards its leader must still be the leader
-	c4Overlap   rule = "C4Overlap"   // the log stands still until the last hold is released
-	c4Rest      rule = "C4Rest"      // a leader rests after a hold
-	c5          rule = "C5"          // a reserved shard begins no split or merge
+	c1Writes          rule = "C1Writes"    // a held shard takes no write
+	c1Resolve         rule = "C1Resolve"   // nor a Seal, Resolve or Forget
+	c1Limit           rule = "C1Limit"     // a hold ends by itself
+	c1Prepared        rule = "C1Prepared"  // a snapshot has the writes of open batches
+	c1AllParticipants rule = "C1AllParts"  // but only if all their parts are prepared
+	c1Committed       rule = "C1Committed" // a committed part counts as prepared
+	c2Cover           rule = "C2Cover"     // the held ranges cover what was asked
+	c2Frozen          rule = "C2Frozen"    // a frozen shard takes no hold
+	c3Written         rule = "C3Written"   // a hold reports the shards whose logs have grown since the survey
+	c3Same            rule = "C3Same"      // the hold belongs to the reservation that the survey has made
+	c3Grown           rule = "C3Grown"     // the end of a reserved shard's hold checks that its log has not grown
+	c3Term            rule = "C3Term"      // afterwards its leader must still be the leader
+	c4Overlap         rule = "C4Overlap"   // the log stands still until the last hold is released
+	c4CoolDown        rule = "C4Rest"      // a leader rests after a hold
+	c5                rule = "C5"          // a reserved shard begins no split or merge
 
-	sealOutside    rule = "SealOutside"    // a snapshot seals the parts in shards that it does not hold
-	sealWhileHeld  rule = "SealWhileHeld"  // it does so before it releases its holds
-	sharedLocks    rule = "SharedLocks"    // conditions lock their keys
-	rangeCount     rule = "RangeCount"     // a range condition compares the number of rows
-	rangeNewest    rule = "RangeNewest"    // and their highest version
-	freshCut       rule = "FreshCut"       // a coordinator looks up the route before it calls a range condition torn
-	commitStamp    rule = "CommitStamp"    // a commit raises the shard's stamp to the version of the batch
-	watermarkParts rule = "WatermarkParts" // a watermark stays below the prepared parts
-	clearOpening   rule = "ClearOpening"   // a first page gives the version only if no key of the whole scan is locked
-	catchUp        rule = "CatchUp"        // a MultiGet repeats the gets that end below its version
-	recovery       rule = "Recovery"       // leaders end the tries that their coordinators have left
+	sealOutside           rule = "SealOutside"    // a snapshot seals the parts in shards that it does not hold
+	sealWhileHeld         rule = "SealWhileHeld"  // it does so before it releases its holds
+	sharedLocks           rule = "SharedLocks"    // conditions lock their keys
+	rangeCount            rule = "RangeCount"     // a range condition compares the number of rows
+	rangeNewest           rule = "RangeNewest"    // and their highest version
+	freshDivision         rule = "FreshCut"       // a coordinator looks up the route before it calls a range condition torn
+	commitTimestamp       rule = "CommitStamp"    // a commit raises the shard's stamp to the version of the batch
+	watermarkParticipants rule = "WatermarkParts" // a watermark stays below the prepared parts
+	clearOpening          rule = "ClearOpening"   // a first page gives the version only if no key of the whole scan is locked
+	catchUp               rule = "CatchUp"        // a MultiGet repeats the gets that end below its version
+	recovery              rule = "Recovery"       // leaders end the tries that their coordinators have left
 )
 
 // removals says what goes wrong without each rule. The search begins at a seed that is known to show it, since some
@@ -160,7 +160,7 @@ var removals = []struct {
 	{a3Floor, "second outcome", 10},
 	{a3Ahead, "lasting record", 2},
 	{a3Highest, "second outcome", 2272},
-	{a3SameStamp, "second outcome", 15},
+	{a3SameTimestamp, "second outcome", 15},
 	{a3Split, "second outcome", 272},
 	{a3Merge, "second outcome", 672},
 	{a4KeepOut, "second outcome", 31},
@@ -225,7 +225,7 @@ var removals = []struct {
 	{t17Resent, "wrong answer", commitSeeds + 7},
 	{t18Floor, "write below a read", readerSeeds},
 	{t18Flight, "write below a read", readerSeeds + 14},
-	{t18Parts, "wrong run", readerSeeds},
+	{t18Participants, "wrong run", readerSeeds},
 	{t18Intents, "write below a read", readerSeeds + 3},
 	{t19Logged, "write below a read", readerSeeds + 94},
 	{t19Quorum, "write below a read", readerSeeds + 1156},
@@ -261,7 +261,7 @@ var removals = []struct {
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 11},
 	{c1Prepared, "wrong snapshot", 22},
-	{c1AllParts, "wrong snapshot", 22},
+	{c1AllParticipants, "wrong snapshot", 22},
 	{c1Committed, "wrong snapshot", 133},
 	{c2Cover, "wrong snapshot", 45},
 	{c2Frozen, "wrong snapshot", 11},
@@ -270,16 +270,16 @@ var removals = []struct {
 	{c3Grown, "wrong snapshot", 805},
 	{c3Term, "wrong snapshot", 30},
 	{c4Overlap, "spoiled snapshot", 30},
-	{c4Rest, "starved writers", 171},
+	{c4CoolDown, "starved writers", 171},
 	{c5, "spoiled snapshot", 3},
 	{sealOutside, "wrong snapshot", 10},
 	{sealWhileHeld, "wrong snapshot", 124},
 	{sharedLocks, "not serializable", 13},
 	{rangeCount, "not serializable", 22},
 	{rangeNewest, "not serializable", 12},
-	{freshCut, "no progress", 847},
-	{commitStamp, "falling version", 5},
-	{watermarkParts, "passed watermark", readerSeeds},
+	{freshDivision, "no progress", 847},
+	{commitTimestamp, "falling version", 5},
+	{watermarkParticipants, "passed watermark", readerSeeds},
 	{clearOpening, "stale Begin", orderSeeds + 317},
 	{catchUp, "wrong run", orderSeeds + 8},
 	{recovery, "no progress", 1},

@@ -206,17 +206,17 @@ func (c *client) probe(keys keySet, exact bool) int {
 	w := c.w
 	c.sleep(w.upTo(8))
 	l := w.shardOf(keys.first()).leader
-	for arrived := l.state().stamp; ; c.sleep(w.upTo(8)) {
+	for arrived := l.state().timestamp; ; c.sleep(w.upTo(8)) {
 		st := l.state()
 		if c.timedOut() || !l.hasLease() || st.frozen || !st.keys.covers(keys) {
 			return 0
 		}
-		awaited := func(p part) bool {
+		awaited := func(p participant) bool {
 			return p.steps.writes()&keys != 0 && (p.version <= arrived && w.has(t12Wait) || exact && w.has(t11Exact))
 		}
 		intended := exact && l.intended(keys, len(l.intents)) && w.has(t15Probe)
-		if !intended && !slices.ContainsFunc(st.parts, awaited) {
-			return max(st.stamp, 1)
+		if !intended && !slices.ContainsFunc(st.participants, awaited) {
+			return max(st.timestamp, 1)
 		}
 	}
 }
@@ -263,11 +263,11 @@ func (c *client) askNodes() int {
 func (c *client) askLeaders(keys keySet) (highest int) {
 	for keys != 0 {
 		piece := keys & c.w.shardOf(keys.first()).state.keys
-		stamp := c.probe(piece, false)
-		if stamp == 0 {
+		timestamp := c.probe(piece, false)
+		if timestamp == 0 {
 			return 0
 		}
-		highest, keys = max(highest, stamp), keys&^piece
+		highest, keys = max(highest, timestamp), keys&^piece
 	}
 	return highest
 }

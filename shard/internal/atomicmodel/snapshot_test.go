@@ -4,17 +4,17 @@ import "slices"
 
 const (
 	holdLimit = 60
-	// restFactor is far lower than in the product, so that a walk has time for many snapshots.
-	restFactor = 2
+	// coolDownFactor is far lower than in the product, so that a walk has time for many snapshots.
+	coolDownFactor = 2
 )
 
 // holds is what a leader knows of the snapshots that stop its log.
 type holds struct {
-	ids       []int
-	stopped   bool
-	stops     int // so far
-	since     int
-	restUntil int
+	ids           []int
+	stopped       bool
+	stops         int // so far
+	since         int
+	coolDownUntil int
 }
 
 func (h *holds) keepBack(w *world, code opCode) bool {
@@ -25,10 +25,10 @@ func (h *holds) keepBack(w *world, code opCode) bool {
 }
 
 // hold stops the log and answers with the state at its end. A hold that joins others ends with their time.
-func (l *leader) hold(id int) answer {
+func (l *leader) hold(id int) response {
 	w, h := l.w, &l.holds
-	if l.state().frozen && w.has(c2Frozen) || w.now < h.restUntil && w.has(c4Rest) {
-		return answerOf(refused)
+	if l.state().frozen && w.has(c2Frozen) || w.now < h.coolDownUntil && w.has(c4CoolDown) {
+		return responseOf(refused)
 	}
 	l.flush()
 	if h.ids = append(h.ids, id); h.stopped {
@@ -44,7 +44,7 @@ func (l *leader) hold(id int) answer {
 		})
 	}
 	w.logf("%v is held for %d", l.state().keys, id)
-	return answer{result: result{status: ok}, view: l.state(), from: l}
+	return response{result: result{status: ok}, view: l.state(), from: l}
 }
 
 func (l *leader) endHold(id int) {
@@ -61,7 +61,7 @@ func (l *leader) endHold(id int) {
 func (l *leader) resumeLog() {
 	if w, h := l.w, &l.holds; h.stopped {
 		w.logf("%v goes on", l.state().keys)
-		h.stopped, h.restUntil = false, w.now+restFactor*(w.now-h.since)
+		h.stopped, h.coolDownUntil = false, w.now+coolDownFactor*(w.now-h.since)
 		w.oracle.stoodStill(l, w.now-h.since)
 		l.commit()
 	}
@@ -95,7 +95,7 @@ type snapshot struct {
 func (s *snapshot) readViews() bool {
 	for _, view := range s.views {
 		s.rows.copyFrom(&view.rows, view.keys)
-		for _, p := range view.parts {
+		for _, p := range view.participants {
 			if p.steps.writes()&s.keys == 0 {
 				continue
 			}
@@ -113,39 +113,39 @@ func (s *snapshot) readViews() bool {
 }
 
 // versionOf returns the version of a record's try, or 0 if that has not happened.
-func (s *snapshot) versionOf(record part) (version int, known bool) {
+func (s *snapshot) versionOf(record participant) (version int, known bool) {
 	spans := record.spans
 	for n := 0; n < len(spans); n++ {
 		a := s.ask(sealOp(record.id, spans, n))
 		switch {
-		case a.status == notPrepared && !s.w.has(c1AllParts):
+		case a.status == notPrepared && !s.w.has(c1AllParticipants):
 			return record.version, true
 		case a.status != ok:
 			return 0, a.status == notPrepared
-		case a.part.state == committed:
-			return a.part.version, true
+		case a.participant.state == committed:
+			return a.participant.version, true
 		case n == 0:
-			spans = a.part.spans
+			spans = a.participant.spans
 		}
-		version = max(version, a.part.version)
+		version = max(version, a.participant.version)
 	}
 	return version, true
 }
 
 // ask answers a Seal from the view that has its anchor. If none has, it sends the Seal.
-func (s *snapshot) ask(seal op) answer {
+func (s *snapshot) ask(seal op) response {
 	for _, view := range s.views {
 		if !view.keys.has(seal.key) {
 			continue
 		}
 		p := view.find(seal.id, seal.number)
 		if p == nil || p.state == piece || p.state == committed && !s.w.has(c1Committed) {
-			return answerOf(notPrepared)
+			return responseOf(notPrepared)
 		}
-		return answer{result: result{status: ok}, part: *p}
+		return response{result: result{status: ok}, participant: *p}
 	}
 	if !s.w.has(sealOutside) {
-		return answerOf(notPrepared)
+		return responseOf(notPrepared)
 	}
 	s.w.seen["Seal by a snapshot"]++
 	return s.do(seal)[0]

@@ -17,7 +17,7 @@ func (c *client) appendWithRow() { c.write(nil, steps{c.anyPut(), c.stampedPut()
 func (c *client) scanLog() {
 	w := c.w
 	st := w.shardOf(w.placeholder()).state
-	if slices.ContainsFunc(st.parts, func(p part) bool { return p.steps.stamps() }) && w.has(t21Lock) {
+	if slices.ContainsFunc(st.participants, func(p participant) bool { return p.steps.hasStampedPut() }) && w.has(t21Lock) {
 		return
 	}
 	w.seen["scan of the log"]++
@@ -29,14 +29,14 @@ func (st *state) cutLogAt(w *world, key int) (version int, allowed bool) {
 	if !w.profile.storeFloors || key != w.placeholder() {
 		return 0, true
 	}
-	version = st.stamp - 30 + w.upTo(60)
-	isCut := func(p part) bool { return p.steps.stamps() && p.version < version }
-	return version, !slices.ContainsFunc(st.parts, isCut) || !w.has(t21Split)
+	version = st.timestamp - 30 + w.upTo(60)
+	isCut := func(p participant) bool { return p.steps.hasStampedPut() && p.version < version }
+	return version, !slices.ContainsFunc(st.participants, isCut) || !w.has(t21Split)
 }
 
 // afterRaising returns a function that passes the answer to a batch on, once the log's shard gives later writes higher versions.
-func afterRaising(w *world, n *node, reply func(answer)) func(answer) {
-	return func(a answer) {
+func afterRaising(w *world, n *node, reply func(response)) func(response) {
+	return func(a response) {
 		if a.status != ok {
 			reply(a)
 			return
@@ -45,7 +45,7 @@ func afterRaising(w *world, n *node, reply func(answer)) func(answer) {
 			p.setDeadline(resolveTime)
 			raise := func(rt route, r *read) bool { return p.raiseFloor(rt, r.keys, a.version, false) }
 			if p.readPieces(only(w.placeholder()), false, raise) == nil {
-				a = answerOf(ambiguous)
+				a = responseOf(ambiguous)
 			}
 			reply(a)
 		})

@@ -154,10 +154,10 @@ func (w *world) walk() {
 		w.logf("the faults are over")
 	})
 	const tickers = 2
-	for w.breach == "" && (w.running > 0 || len(w.events) > tickers || w.partRecords() > 0) {
+	for w.breach == "" && (w.running > 0 || len(w.events) > tickers || w.participantRecords() > 0) {
 		e := heap.Pop(&w.events).(*event)
 		if w.now = e.at; w.now > faultyTime+healingTime {
-			w.breaks("no progress: %d processes and %d part records are left", w.running, w.partRecords())
+			w.breaks("no progress: %d processes and %d part records are left", w.running, w.participantRecords())
 		}
 		e.run()
 	}
@@ -167,9 +167,9 @@ func (w *world) walk() {
 	}
 }
 
-func (w *world) partRecords() (n int) {
+func (w *world) participantRecords() (n int) {
 	for _, s := range w.shards {
-		n += len(s.state.parts)
+		n += len(s.state.participants)
 	}
 	return n
 }

@@ -23,12 +23,12 @@ func raise(n *atomic.Uint64, to uint64) {
 // Logged returns at least the version of every write in the store's logs, applied or not (T12).
 func (s *Store) Logged() uint64 { return s.logged.Load() }
 
-// NoteStamp tells the store of a timestamp that a shard has, or is about to get.
-func (s *Store) NoteStamp(stamp uint64) { raise(&s.logged, stamp) }
+// NoteTimestamp tells the store of a timestamp that a shard has, or is about to get.
+func (s *Store) NoteTimestamp(timestamp uint64) { raise(&s.logged, timestamp) }
 
 // NoteEntry tells the store of the data of an entry, before that enters a log.
 func (s *Store) NoteEntry(data []byte) {
-	for old := s.logged.Load(); !s.logged.CompareAndSwap(old, wire.StampAfter(old, data)); {
+	for old := s.logged.Load(); !s.logged.CompareAndSwap(old, wire.TimestampAfter(old, data)); {
 		old = s.logged.Load()
 	}
 }
@@ -76,7 +76,7 @@ func (s *Store) end(e *Entry) {
 
 // Now returns the highest version that the store knows, and at least its wall clock.
 func (s *Store) Now() uint64 {
-	return max(s.logged.Load(), s.floor.Load(), wire.StampAt(s.Clock.Wall()))
+	return max(s.logged.Load(), s.floor.Load(), wire.TimestampAt(s.Clock.Wall()))
 }
 
 // RaiseFloor gives all entries that are proposed from now on versions above one. The owner calls it with the wire.Op.LeastVersion of
@@ -119,14 +119,14 @@ func (s *Shard) Propose(e *Entry, wall uint64) (floor, openIntent uint64, ok boo
 		e.next.prev = e
 	}
 	s.inFlight = e
-	store.NoteStamp(max(wall, floor))
-	store.logged.Add(uint64(len(e.Ops)/wire.SubHeaderSize) + 1) // as in wire.StampAfter, but before an intent can take a version
+	store.NoteTimestamp(max(wall, floor))
+	store.logged.Add(uint64(len(e.Ops)/wire.SubHeaderSize) + 1) // as in wire.TimestampAfter, but before an intent can take a version
 	if l := s.locks.Load(); l != nil {
 		openIntent = l.intents.Load().pass(e)
 		ok = openIntent != 0 || (e.Ops == nil && l.logged != 0)
 		l.logged = openIntent
 	}
-	return floor, openIntent, ok || (floor >= wall && floor > s.replica.Applied().Stamp)
+	return floor, openIntent, ok || (floor >= wall && floor > s.replica.Applied().Timestamp)
 }
 
 // End takes the entry out of flight. It does nothing for an entry that is not in flight.
@@ -165,7 +165,7 @@ func (s *Shard) fix(span wire.Span, least, wanted, most uint64, tentative bool) 
 	s.mu.Unlock()
 
 	at := s.replica.Applied()
-	applied := min(at.Stamp, most)
+	applied := min(at.Timestamp, most)
 	if status := s.replica.Status(); !status.Leads || status.Term != at.Term { // another leader's intents are not in the table
 		applied, tentative = min(applied, at.OpenIntent-1), false
 	}

@@ -36,7 +36,7 @@ type Gate struct {
 
 // Enter begins a valid Get or Scan. If ok is false, the read must not run yet. After a refusal with wire.FlagDue, the owner logs an
 // entry and then tries again.
-func (s *Shard) Enter(g *Gate, op *wire.Op) (refusal wire.Answer, ok bool) {
+func (s *Shard) Enter(g *Gate, op *wire.Op) (refusal wire.Response, ok bool) {
 	*g = Gate{shard: s, get: op.Code == wire.OpGet, mode: op.Past}
 	switch {
 	case op.Past == wire.PastRead:
@@ -66,10 +66,10 @@ func (s *Shard) Enter(g *Gate, op *wire.Op) (refusal wire.Answer, ok bool) {
 }
 
 // NeedsEntry returns the refusal of a read that needs a log entry first. began becomes its Began.
-func NeedsEntry(began uint64) wire.Answer {
-	a := apply.Locked(nil)
-	a.Flags, a.Arg, a.Payload = a.Flags|wire.FlagDue, began, nil
-	return a
+func NeedsEntry(began uint64) wire.Response {
+	resp := apply.Locked(nil)
+	resp.Flags, resp.Arg, resp.Payload = resp.Flags|wire.FlagDue, began, nil
+	return resp
 }
 
 // Opened is called once the view is open.
@@ -83,12 +83,12 @@ func (g *Gate) plainGet() bool { return g.get && g.mode == wire.Present }
 
 // Free reports whether the read needs no Check.
 func (g *Gate) Free() bool {
-	return g.last == nil || (g.first == g.last && len(g.last.parts.Locked()) == 0 && len(g.intents.open) == 0 && g.intents.next.Load() == nil)
+	return g.last == nil || (g.first == g.last && len(g.last.participants.Locked()) == 0 && len(g.intents.open) == 0 && g.intents.next.Load() == nil)
 }
 
 // Check decides a read that speaks of a span. newest is the highest version that it has found there. If ok is false, the read must run
 // again after Await.
-func (g *Gate) Check(span wire.Span, newest uint64) (refusal wire.Answer, ok bool) {
+func (g *Gate) Check(span wire.Span, newest uint64) (refusal wire.Response, ok bool) {
 	if g.first == nil { // the first lock has just come
 		return apply.Locked(nil), g.last == nil
 	}
@@ -107,7 +107,7 @@ func (g *Gate) Check(span wire.Span, newest uint64) (refusal wire.Answer, ok boo
 		}
 	}
 	for t := g.first; ; t = t.next.Load() {
-		for _, p := range t.parts.Locked() {
+		for _, p := range t.participants.Locked() {
 			if !p.Locks.Writes.Meets(keys) || !heeds(p.Version) {
 				continue
 			}
@@ -136,10 +136,10 @@ func (s *Shard) Contended(key []byte) bool {
 // Probe returns how far the writes of a span have come. It first waits for the batches that may have happened when it was first called.
 // Settled equals High only if the applied state had all writes of the span that had happened at one instant. If ok is false, the probe must run
 // again after Await, with the Arg of the refusal as its Began.
-func (s *Shard) Probe(op *wire.Op) (p wire.Probe, refusal wire.Answer, ok bool) {
+func (s *Shard) Probe(op *wire.Op) (p wire.Probe, refusal wire.Response, ok bool) {
 	var g Gate
 	s.Enter(&g, op)
-	arrived := cmp.Or(op.Began, max(s.replica.Applied().Stamp, s.lastIntent()))
+	arrived := cmp.Or(op.Began, max(s.replica.Applied().Timestamp, s.lastIntent()))
 	due := s.Due()
 	at := s.replica.Applied()
 	g.mode, g.Version = wire.ReadAt, arrived
@@ -148,7 +148,7 @@ func (s *Shard) Probe(op *wire.Op) (p wire.Probe, refusal wire.Answer, ok bool) 
 		refusal.Arg = arrived
 		return p, refusal, false
 	}
-	p = wire.Probe{Settled: s.Settled(at, op.Span()), High: at.Stamp, Due: due}
+	p = wire.Probe{Settled: s.Settled(at, op.Span()), High: at.Timestamp, Due: due}
 	if g.Outdated {
 		p.Settled = min(p.Settled, p.High-1)
 	}
@@ -169,7 +169,7 @@ func (s *Shard) Await(op *wire.Op, req Request) {
 
 // AwaitWriting is Await for a read that needs some keys as a writer does. It reports whether any of them is locked, and otherwise does nothing.
 func (s *Shard) AwaitWriting(keys wire.Footprint, req Request) bool {
-	locked := s.Parts().Holder(&keys) != nil
+	locked := s.Participants().Holder(&keys) != nil
 	if locked {
 		s.locks.Load().queue.addRead(&queued{code: wire.OpGet, keys: keys}, req)
 	}
@@ -181,7 +181,7 @@ func (s *Shard) AwaitWriting(keys wire.Footprint, req Request) bool {
 func (s *Shard) AwaitStamped(spans wire.Spans, req Request) bool {
 	var stamps []wire.Span
 	var last uint64
-	for _, p := range s.Parts().Locked() {
+	for _, p := range s.Participants().Locked() {
 		if p.Locks.Stamps.Meets(spans) {
 			stamps, last = append(stamps, p.Locks.Stamps...), max(last, p.Version)
 		}

@@ -15,7 +15,7 @@ import (
 )
 
 // milli is a millisecond in versions.
-const milli = wire.StampSecond / 1000
+const milli = wire.TimestampSecond / 1000
 
 // testClock has a wall clock that only the test moves. Its other clock stands still, so no request ever times out.
 type testClock struct{ wall atomic.Int64 }
@@ -65,7 +65,7 @@ func (l *leader) Store() *Store                    { return &l.store }
 func (l *leader) Status() Status                   { return l.status }
 func (l *leader) Applied() Applied                 { return l.applied }
 func (l *leader) BelowCeiling(version uint64) bool { return l.status.Leads && version <= l.ceiling }
-func (l *leader) NotLeader() wire.Answer           { return wire.Answer{Code: wire.NotLeader} }
+func (l *leader) NotLeader() wire.Response         { return wire.Response{Code: wire.NotLeader} }
 func (l *leader) Watched() bool                    { return false }
 func (l *leader) Wake()                            {}
 func (l *leader) LogEntry()                        { l.asked++ }
@@ -81,7 +81,7 @@ func newLeader(t *testing.T) *leader {
 	l := &leader{t: t, engine: e, status: Status{Epoch: 1, Term: 1, Leads: true}, applied: Applied{Term: 1}, ceiling: wire.NoChange}
 	l.store = Store{
 		Clock: &l.clock, Queued: new(atomic.Int64), GroupQueue: 1 << 20, StoreQueue: 1 << 20,
-		Busy:   func(string, uint64) wire.Answer { return wire.Answer{Code: wire.Busy} },
+		Busy:   func(string, uint64) wire.Response { return wire.Response{Code: wire.Busy} },
 		Waited: func(wire.OpCode, time.Duration) {},
 	}
 	d := &base.Descriptor{Shard: testShard, Start: base.UserStart(), End: []byte{base.SpaceUser + 1}, Epoch: base.Epoch{Version: 1}}
@@ -110,16 +110,16 @@ func batchOf(key string) wire.Op {
 	return o
 }
 
-func tryID(try int) wire.TxnID { return wire.TxnID{6: byte(try >> 8), 7: byte(try)} }
+func attemptID(attempt int) wire.TxnID { return wire.TxnID{6: byte(attempt >> 8), 7: byte(attempt)} }
 
-func prepareOf(try int, key string) wire.Op {
+func prepareOf(attempt int, key string) wire.Op {
 	o := op(wire.OpPrepare, key)
-	o.Value = (&wire.Part{ID: tryID(try), Spans: []wire.Span{spanOf(key), spanOf(key)}, Steps: batchOf(key).Value}).Encode()
+	o.Value = (&wire.Participant{ID: attemptID(attempt), Spans: []wire.Span{spanOf(key), spanOf(key)}, Steps: batchOf(key).Value}).Encode()
 	return o
 }
 
-func resolveOf(try int, version uint64) wire.Op {
-	o, id := op(wire.OpResolve, "a"), tryID(try)
+func resolveOf(attempt int, version uint64) wire.Op {
+	o, id := op(wire.OpResolve, "a"), attemptID(attempt)
 	o.Value, o.Arg = id[:], version
 	return o
 }
@@ -132,11 +132,11 @@ func readOf(key string, mode wire.PastMode, at uint64) wire.Op {
 
 // outcome is a Waiter that keeps its response.
 type outcome struct {
-	wire.Answer
+	wire.Response
 	done bool
 }
 
-func (o *outcome) Complete(_ uint64, a wire.Answer) { o.Answer, o.done = a, true }
+func (o *outcome) Complete(_ uint64, resp wire.Response) { o.Response, o.done = resp, true }
 
 func (o *outcome) request() Request { return Request{Epoch: 1, Deadline: 2 * time.Hour, Waiter: o} }
 
@@ -145,15 +145,15 @@ func (l *leader) send(o wire.Op) *outcome {
 	out := &outcome{}
 	req := out.request()
 	req.Raw = o.Append(nil)
-	req.Enqueue = func(w Waiter, _ time.Duration) (wire.Answer, bool) {
+	req.Enqueue = func(w Waiter, _ time.Duration) (wire.Response, bool) {
 		l.inbox = append(l.inbox, write{op: o, waiter: w})
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	l.RaiseFloor(o.LeastVersion())
 	if l.Passes(&o) {
-		l.Pass(&o, func() (wire.Answer, bool) { return req.Enqueue(out, 0) })
-	} else if a, ok := l.Write(&o, req, l.clock.Boot()); !ok {
-		out.Complete(0, a)
+		l.Pass(&o, func() (wire.Response, bool) { return req.Enqueue(out, 0) })
+	} else if resp, ok := l.Write(&o, req, l.clock.Boot()); !ok {
+		out.Complete(0, resp)
 	}
 	return out
 }
@@ -168,19 +168,19 @@ func (l *leader) intend(key string) *Intent {
 func (l *leader) commit(in *Intent, key string) *outcome {
 	o, out := batchOf(key), &outcome{}
 	o.Flags, o.Arg = wire.FlagFixedVersion, in.Version()
-	l.Pass(&o, func() (wire.Answer, bool) {
+	l.Pass(&o, func() (wire.Response, bool) {
 		l.inbox = append(l.inbox, write{op: o, waiter: out, intent: in})
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	})
 	return out
 }
 
-func (w *write) complete(a wire.Answer) {
+func (w *write) complete(resp wire.Response) {
 	if w.intent != nil {
-		w.intent.Decided(a)
+		w.intent.Decided(resp)
 	}
 	if w.waiter != nil {
-		w.waiter.Complete(0, a)
+		w.waiter.Complete(0, resp)
 	}
 }
 
@@ -190,7 +190,7 @@ func (l *leader) propose() {
 	l.inbox = nil
 	for _, w := range inbox {
 		if w.intent != nil && !w.intent.Admit(p.entry.Ops, l.status.Term) {
-			w.complete(wire.Answer{Code: wire.Sealed})
+			w.complete(wire.Response{Code: wire.Sealed})
 			continue
 		}
 		p.entry.Ops, p.writes = w.op.Append(p.entry.Ops), append(p.writes, w)
@@ -198,8 +198,8 @@ func (l *leader) propose() {
 	if len(p.writes) == 0 {
 		return
 	}
-	h := wire.EntryHeader{Kind: wire.EntryData, Stamp: wire.StampAt(l.clock.Wall())}
-	if floor, intent, ok := l.Propose(&p.entry, h.Stamp); ok {
+	h := wire.EntryHeader{Kind: wire.EntryData, Timestamp: wire.TimestampAt(l.clock.Wall())}
+	if floor, intent, ok := l.Propose(&p.entry, h.Timestamp); ok {
 		p.writes = slices.Insert(p.writes, 0, write{op: wire.RaiseOp(testShard, floor, intent)})
 	}
 	h.Count = uint32(len(p.writes))
@@ -214,29 +214,29 @@ func (l *leader) propose() {
 func (l *leader) begin() (publish func()) {
 	p := l.log[0]
 	l.log = l.log[1:]
-	var answers []wire.Answer
+	var responses []wire.Response
 	b := l.engine.NewBatch()
 	defer b.Close()
 	e := raftpb.Entry{Index: l.machine.Applied().Index + 1, Term: l.status.Term, Data: p.data}
-	if err := l.machine.Apply(b, []raftpb.Entry{e}, func(_, _ int, _ uint64, a wire.Answer) { answers = append(answers, a) }); err != nil {
+	if err := l.machine.Apply(b, []raftpb.Entry{e}, func(_, _ int, _ uint64, resp wire.Response) { responses = append(responses, resp) }); err != nil {
 		l.t.Fatal(err)
 	}
 	st := l.machine.Applied()
-	if logged := l.store.Logged(); logged < st.Stamp {
-		l.t.Fatalf("the store has logged up to %d, but the shard is at %d", logged, st.Stamp)
+	if logged := l.store.Logged(); logged < st.Timestamp {
+		l.t.Fatalf("the store has logged up to %d, but the shard is at %d", logged, st.Timestamp)
 	}
-	l.Announce(l.machine.Parts())
+	l.Announce(l.machine.Participants())
 	if err := l.engine.Commit(b, false); err != nil {
 		l.t.Fatal(err)
 	}
 	return func() {
-		l.applied = Applied{Stamp: st.Stamp, Term: st.Term, OpenIntent: st.Atomic.OpenIntent}
+		l.applied = Applied{Timestamp: st.Timestamp, Term: st.Term, OpenIntent: st.Atomic.OpenIntent}
 		if l.Publish() {
 			l.Advance()
 		}
 		p.entry.End()
-		for i, a := range answers {
-			p.writes[i].complete(a)
+		for i, resp := range responses {
+			p.writes[i].complete(resp)
 		}
 	}
 }
@@ -264,7 +264,7 @@ func (l *leader) do(o wire.Op) uint64 {
 type passage struct {
 	Gate
 	row     uint64 // the version of the present row
-	refusal wire.Answer
+	refusal wire.Response
 	ok      bool
 }
 

@@ -42,7 +42,7 @@ func (s *Shard) Intend(keys wire.Footprint, raw []byte, above uint64) *Intent {
 	if !status.Leads || status.Frozen || s.replica.Applied().Term != status.Term { // the entries of earlier leaders are not in the list
 		return nil
 	}
-	q, in := &l.queue, &Intent{term: status.Term, applied: s.replica.Applied().Stamp}
+	q, in := &l.queue, &Intent{term: status.Term, applied: s.replica.Applied().Timestamp}
 	in.place = queued{q: q, code: wire.OpPrepare, keys: keys, req: Request{Raw: raw}, since: store.Clock.Boot(), intent: in}
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -61,7 +61,7 @@ func (s *Shard) Intend(keys wire.Footprint, raw []byte, above uint64) *Intent {
 	}
 	store.mu.Lock()
 	defer store.mu.Unlock()
-	store.NoteStamp(max(above, s.floor, store.Now()))
+	store.NoteTimestamp(max(above, s.floor, store.Now()))
 	in.version, in.place.granted = store.logged.Add(1), true
 	l.intended.Store(in.version)
 	l.publishIntents(append(slices.Clip(l.intents.Load().open), in))
@@ -116,8 +116,8 @@ func (in *Intent) Admit(ops []byte, term uint64) bool {
 
 // Decided ends the intent by the response to its batch. If that was left to another leader, the keys stay locked until it is decided,
 // because a read that was confirmed earlier must not miss the batch.
-func (in *Intent) Decided(a wire.Answer) {
-	if a.Code != wire.Ambiguous || a.Flags&wire.FlagRecorded != 0 {
+func (in *Intent) Decided(resp wire.Response) {
+	if resp.Code != wire.Ambiguous || resp.Flags&wire.FlagRecorded != 0 {
 		in.Release()
 		return
 	}

@@ -38,20 +38,20 @@ func TestTheTransactionOfThePackageComment(t *testing.T) {
 		one.do(op(wire.OpPut, "stock/pear"))
 		two.do(op(wire.OpPut, "order/7"))
 
-		one.store.NoteStamp(100)
+		one.store.NoteTimestamp(100)
 		limit := one.mustRead("limit/ada", wire.ReadLatest, 0)
 		want(t, "1: the version of the read", limit.Version, 100)
 		want(t, "1: the version of the limit", limit.row, 40)
 
 		want(t, "2: the version of the put", one.do(op(wire.OpPut, "stock/pear")), 101)
 
-		one.store.NoteStamp(105)
+		one.store.NoteTimestamp(105)
 		want(t, "3: the version of the stock", one.mustRead("stock/pear", wire.ReadLatest, 100).row, 101)
 		limit = one.mustRead("limit/ada", wire.ReadLatest, 105)
 		want(t, "3: the version of the read", limit.Version, 105)
 		want(t, "3: the version of the limit", limit.row, 40)
 
-		two.store.NoteStamp(109)
+		two.store.NoteTimestamp(109)
 		in := two.intend("order/7")
 		want(t, "4: the version of the intent", in.Version(), 110)
 		two.mustRead("order/7", wire.ReadAt, 109)
@@ -158,7 +158,7 @@ func TestTheLatestVersionIncludesACommittedBatch(t *testing.T) {
 		l.ceiling = 0
 		l.do(prepareOf(1, "a"))
 		get := readOf("a", wire.ReadLatest, 0)
-		get.Began = l.applied.Stamp // it has had an entry logged, and has then waited for the lock
+		get.Began = l.applied.Timestamp // it has had an entry logged, and has then waited for the lock
 		l.send(resolveOf(1, 5000))
 		p := l.read(get)
 		if p.needsEntry() {
@@ -195,19 +195,19 @@ func TestAReadHeedsALockThatIsAnnouncedButNotPublished(t *testing.T) {
 }
 
 // Each waiting write checks all waiting reads before it passes a lock, so the answer for a read must not be computed again.
-func TestAWaitingGetSearchesACommittedPartOnce(t *testing.T) {
+func TestAWaitingGetSearchesACommittedParticipantOnce(t *testing.T) {
 	withLeader(t, func(l *leader) {
 		l.send(resolveOf(1, l.do(prepareOf(1, "b"))))
-		q, part, read := &l.locks.Load().queue, *l.Parts().Locked()[0], op(wire.OpGet, "b")
+		q, participant, read := &l.locks.Load().queue, *l.Participants().Locked()[0], op(wire.OpGet, "b")
 		get := &queued{code: wire.OpGet, keys: read.Footprint()}
-		if !q.passesLocked(get, &part) {
+		if !q.passesLocked(get, &participant) {
 			l.t.Fatal("a Get does not pass the lock of a committed batch")
 		}
-		part.Steps = nil
-		if !q.passesLocked(get, &part) {
+		participant.Steps = nil
+		if !q.passesLocked(get, &participant) {
 			l.t.Error("the steps of the part were searched again")
 		}
-		if other := part; q.passesLocked(get, &other) {
+		if other := participant; q.passesLocked(get, &other) {
 			l.t.Error("the result for one part was used for another")
 		}
 	})
@@ -268,7 +268,7 @@ func TestAReleasedIntentDoesNotHoldTheWatermarkBack(t *testing.T) {
 
 func TestAnIntentThatWasLeftToTheNextLeaderStaysUntilThatHasDecided(t *testing.T) {
 	withLeader(t, func(l *leader) {
-		l.intend("a").Decided(wire.Answer{Code: wire.Ambiguous})
+		l.intend("a").Decided(wire.Response{Code: wire.Ambiguous})
 		l.Advance()
 		if p := l.read(readOf("a", wire.Present, 0)); !p.locked() {
 			l.t.Error("a read has passed a batch that may have committed")

@@ -9,17 +9,17 @@ import "github.com/shardd/shardd/internal/wire"
 func (s *Shard) Before(op *wire.Op) uint64 {
 	at := s.replica.Applied()
 	for t := s.published(); t != nil; t = t.next.Load() {
-		if len(t.parts.Locked()) > 0 {
+		if len(t.participants.Locked()) > 0 {
 			return s.Settled(at, op.Span())
 		}
 	}
-	return min(at.Stamp, at.OpenIntent-1) // 0 wraps around
+	return min(at.Timestamp, at.OpenIntent-1) // 0 wraps around
 }
 
 // Due returns a time by which the leader's clock has ended the TTLs, and before which no entry in flight can have extended one. So a row
 // that expires up to then in a state that is applied after this call is gone for good.
 func (s *Shard) Due() uint64 {
-	due := wire.StampAt(s.replica.Store().Clock.Wall())
+	due := wire.TimestampAt(s.replica.Store().Clock.Wall())
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for e := s.inFlight; e != nil; e = e.next {
@@ -30,7 +30,7 @@ func (s *Shard) Due() uint64 {
 
 // Due is Shard.Due for all shards that the store leads.
 func (s *Store) Due() uint64 {
-	due := wire.StampAt(s.Clock.Wall())
+	due := wire.TimestampAt(s.Clock.Wall())
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, e := range s.mu.inFlight {
@@ -50,7 +50,7 @@ func (e *Entry) limitDue(due uint64) uint64 {
 // Opened. A timestamp from before Enter could lack a batch whose Resolve has removed its locks in between.
 func (g *Gate) Opening() wire.Opening {
 	due := g.shard.Due()
-	return wire.Opening{Version: g.shard.replica.Applied().Stamp, Due: due}
+	return wire.Opening{Version: g.shard.replica.Applied().Timestamp, Due: due}
 }
 
 // Clear reports whether no lock or intent meets a span, which may be wider than the keys that were read. It follows Check.

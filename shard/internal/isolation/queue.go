@@ -54,7 +54,7 @@ type queued struct {
 	keys      wire.Footprint
 	req       Request
 	since     time.Duration
-	try       wire.TxnID    // of a Prepare
+	attempt   wire.TxnID    // of a Prepare
 	owner     uint64        // of a claim, or of a Prepare that its coordinator may withdraw
 	hold      time.Duration // of a claim
 	until     time.Duration // when a granted claim ends
@@ -72,11 +72,11 @@ type queued struct {
 
 	// What it was found waiting for. It is not compared with the others again while that is there.
 	behind *queued
-	holder *apply.Part
+	holder *apply.Participant
 
 	// Of a Get: the last part that was searched for its key, and whether that stores a row under the key. Each waiting write asks
 	// this of each waiting Get, and a search takes as long as the part has steps.
-	searched *apply.Part
+	searched *apply.Participant
 	stored   bool
 }
 
@@ -124,12 +124,12 @@ func (q *queue) missesDeadlineLocked(at int, now time.Duration) bool {
 }
 
 // tooLate is the answer to a request that cannot be served before its deadline.
-func (q *queue) tooLate() wire.Answer {
-	a := q.shard.replica.Store().Busy("lock-wait", tooLateMs)
-	a.Flags = wire.FlagTooLate
-	a.Payload = []byte("lock-wait: more batches are waiting for these keys than can finish before the deadline; " +
+func (q *queue) tooLate() wire.Response {
+	resp := q.shard.replica.Store().Busy("lock-wait", tooLateMs)
+	resp.Flags = wire.FlagTooLate
+	resp.Payload = []byte("lock-wait: more batches are waiting for these keys than can finish before the deadline; " +
 		"write the keys less often, or see `shardctl locks`")
-	return a
+	return resp
 }
 
 func (e *queued) size() int64 {
@@ -156,16 +156,16 @@ func (e *queued) yieldsTo(o *queued) bool {
 
 // blockedLocked reports whether a request at a place in the list has to wait.
 func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
-	parts := q.locks.table.Load().parts
+	participants := q.locks.table.Load().participants
 	urgent := e.passAt != 0 && now >= e.passAt
 	if urgent {
 		at, e.behind = 0, nil
 	}
-	if e.code == wire.OpPrepare && len(parts.Of(e.try)) > 0 {
+	if e.code == wire.OpPrepare && len(participants.Of(e.attempt)) > 0 {
 		at, e.behind = 0, nil // after a merge, those before it may be waiting for another part of its own try
 	}
 	if e.behind != nil && !e.behind.gone ||
-		e.holder != nil && parts.Find(e.holder.ID, e.holder.Number) == e.holder && !q.passesLocked(e, e.holder) {
+		e.holder != nil && participants.Find(e.holder.ID, e.holder.Number) == e.holder && !q.passesLocked(e, e.holder) {
 		return true
 	}
 	if e.behind != nil && e.behind.pace.began > e.pace.began {
@@ -178,7 +178,7 @@ func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
 			return true
 		}
 	}
-	for _, p := range parts.Locked() {
+	for _, p := range participants.Locked() {
 		if p.Locks.Conflicts(&e.keys) && !q.passesLocked(e, p) {
 			e.holder = p
 			return true
@@ -188,7 +188,7 @@ func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
 }
 
 // passesLocked reports whether a request may go on although it conflicts with the locks of p (T10).
-func (q *queue) passesLocked(e *queued, p *apply.Part) bool {
+func (q *queue) passesLocked(e *queued, p *apply.Participant) bool {
 	if e.onlyIntents || (e.upTo != 0 && p.Version > e.upTo) {
 		return true
 	}
@@ -244,24 +244,24 @@ func (s *Shard) Passes(op *wire.Op) bool {
 		return !op.Code.WaitsForLocks() && op.Code != wire.OpResolve && op.Code != wire.OpForget
 	}
 	l := s.locks.Load()
-	return l == nil || op.HasFixedVersion() || l.queue.length.Load() == 0 && len(s.Parts().Locked()) == 0
+	return l == nil || op.HasFixedVersion() || l.queue.length.Load() == 0 && len(s.Participants().Locked()) == 0
 }
 
 // Pass calls enqueue for a write, which hands it to the replica behind the Resolve requests that have arrived.
-func (s *Shard) Pass(op *wire.Op, enqueue func() (wire.Answer, bool)) (wire.Answer, bool) {
+func (s *Shard) Pass(op *wire.Op, enqueue func() (wire.Response, bool)) (wire.Response, bool) {
 	l := s.locks.Load()
 	if l != nil {
 		l.resolves.flush()
 	}
-	a, ok := enqueue()
+	resp, ok := enqueue()
 	if l != nil && op.Code.IsPlainWrite() {
 		l.queue.lastWrite.Add(1)
 	}
-	return a, ok
+	return resp, ok
 }
 
 // Write sends any other valid write on to the log, now or in its turn, or returns the answer that ends it.
-func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Answer, bool) {
+func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Response, bool) {
 	q, leads := &s.ensureLocks().queue, s.replica.Status().Leads
 	switch {
 	case !leads:
@@ -269,19 +269,19 @@ func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Answer,
 	case op.Code == wire.OpResolve || op.Code == wire.OpForget:
 		q.locks.resolves.add(op, req, now)
 		q.advance()
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	case op.Code == wire.OpClaim && len(op.Value) == 0:
 		q.giveUp(op.Arg)
-		return wire.Answer{Code: wire.OK}, false
+		return wire.Response{Code: wire.OK}, false
 	}
 	e := &queued{q: q, code: op.Code, req: req, since: now, follows: q.lastWrite.Load()}
-	applied := s.replica.Applied().Stamp
+	applied := s.replica.Applied().Timestamp
 	if op.Code == wire.OpClaim {
 		// A copy, since the claim outlives its request.
 		e.keys, e.owner, e.hold = wire.FootprintFrom(bytes.Clone(op.Steps()), applied), op.Arg, op.ClaimTime()
 	} else if op.Code == wire.OpPrepare {
-		p, _ := wire.DecodePart(op.Value) // validated
-		e.keys, e.try, e.owner = wire.FootprintFrom(p.Steps, applied), p.ID, op.Arg
+		p, _ := wire.DecodeParticipant(op.Value) // validated
+		e.keys, e.attempt, e.owner = wire.FootprintFrom(p.Steps, applied), p.ID, op.Arg
 	} else {
 		e.keys = op.FootprintFrom(applied)
 	}
@@ -326,7 +326,7 @@ func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Answer,
 	if listed && !blocked && !e.stays() {
 		q.leave(e)
 	}
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }
 
 // addRead lets a read wait for the locks that conflict with its keys.
@@ -453,19 +453,19 @@ func (q *queue) advance() {
 		r.complete(e.req.Waiter, e.req.ID, q.tooLate())
 	}
 	for _, e := range ended {
-		a := r.replica.NotLeader()
+		resp := r.replica.NotLeader()
 		if e.withdrawn {
-			a = wire.Answer{Code: wire.Sealed} // the router would send it again after any other refusal
+			resp = wire.Response{Code: wire.Sealed} // the router would send it again after any other refusal
 		} else if leads {
-			a = apply.Locked(q.locks.table.Load().parts.Holder(&e.keys))
+			resp = apply.Locked(q.locks.table.Load().participants.Holder(&e.keys))
 			s.Waited(e.code, now-e.since)
 		}
-		r.complete(e.req.Waiter, e.req.ID, a)
+		r.complete(e.req.Waiter, e.req.ID, resp)
 	}
 	for _, e := range ready {
 		s.Waited(e.code, now-e.since)
 		if e.code.IsRead() {
-			r.complete(e.req.Waiter, e.req.ID, wire.Answer{Code: wire.OK})
+			r.complete(e.req.Waiter, e.req.ID, wire.Response{Code: wire.OK})
 			continue
 		}
 		var op wire.Op
@@ -483,32 +483,32 @@ func (e *queued) propose(op *wire.Op, now time.Duration) {
 	}
 	if e.code == wire.OpClaim && q.unapplied.Load() > max(e.follows, q.lastQueued.Load()) {
 		if status := q.shard.replica.Status(); e.req.Epoch == status.Epoch && !status.Frozen {
-			q.shard.complete(e, e.req.ID, wire.Answer{Code: wire.OK})
+			q.shard.complete(e, e.req.ID, wire.Response{Code: wire.OK})
 			return
 		}
 	}
 	e.follows = q.lastWrite.Load()
-	if a, ok := q.shard.Pass(op, func() (wire.Answer, bool) { return e.req.Enqueue(waiter, now) }); !ok {
-		q.shard.complete(waiter, e.req.ID, a)
+	if resp, ok := q.shard.Pass(op, func() (wire.Response, bool) { return e.req.Enqueue(waiter, now) }); !ok {
+		q.shard.complete(waiter, e.req.ID, resp)
 	} else if e.listed && !e.stays() {
 		q.lastQueued.Store(q.lastWrite.Load())
 	}
 }
 
 // Complete implements Waiter for a granted Prepare or claim.
-func (e *queued) Complete(req uint64, a wire.Answer) {
+func (e *queued) Complete(req uint64, resp wire.Response) {
 	q := e.q
-	if a.Code == wire.OK && e.follows >= q.unapplied.Load() {
+	if resp.Code == wire.OK && e.follows >= q.unapplied.Load() {
 		q.unapplied.Store(e.follows + 1)
 	}
-	if e.code == wire.OpClaim && a.Code == wire.OK {
+	if e.code == wire.OpClaim && resp.Code == wire.OK {
 		q.mu.Lock()
 		e.until = q.shard.replica.Store().Clock.Boot() + e.hold
 		q.mu.Unlock()
 	} else {
 		q.leave(e)
 	}
-	e.req.Waiter.Complete(req, a)
+	e.req.Waiter.Complete(req, resp)
 }
 
 func (q *queue) leave(e *queued) {

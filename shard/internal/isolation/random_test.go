@@ -14,11 +14,11 @@ import (
 // world takes random steps on one shard, whose clock jumps both ways and whose leaders forget the floor.
 type world struct {
 	*leader
-	rng     *rand.Rand
-	publish func() // of the entry that is being applied, or nil
-	writers []*writer
-	reads   []pastRead
-	tries   int
+	rng      *rand.Rand
+	publish  func() // of the entry that is being applied, or nil
+	writers  []*writer
+	reads    []pastRead
+	attempts int
 }
 
 // writer is a put, a participant or an intent that has not ended.
@@ -26,7 +26,7 @@ type writer struct {
 	key     string
 	result  *outcome // nil while an intent is open
 	intent  *Intent
-	try     int      // of a participant
+	attempt int      // of a participant
 	decided bool     // the participant's batch
 	version uint64   // of that batch; 0 aborts
 	resolve *outcome // the last Resolve
@@ -42,7 +42,7 @@ func (w *writer) ended() bool {
 	if w.resolve != nil {
 		return w.resolve.done && w.resolve.Code == wire.OK
 	}
-	return w.result != nil && w.result.done && (w.try == 0 || w.result.Code != wire.OK)
+	return w.result != nil && w.result.done && (w.attempt == 0 || w.result.Code != wire.OK)
 }
 
 // rowAt returns the version of the last applied change of a key up to a version.
@@ -85,8 +85,8 @@ func (w *world) write(key string, free bool) {
 	case 0:
 		o.result = w.send(op(wire.OpPut, key))
 	case 1:
-		w.tries++
-		o.try, o.result = w.tries, w.send(prepareOf(w.tries, key))
+		w.attempts++
+		o.attempt, o.result = w.attempts, w.send(prepareOf(w.attempts, key))
 	default:
 		o.intent = w.intend(key)
 		sent = o.intent != nil
@@ -109,17 +109,17 @@ func (w *world) goOn(o *writer) {
 	case o.result == nil:
 		o.intent.Release()
 		o.result = &outcome{done: true}
-	case o.try != 0 && o.result.done && (o.resolve == nil || o.resolve.done):
+	case o.attempt != 0 && o.result.done && (o.resolve == nil || o.resolve.done):
 		if !o.decided && commits {
 			o.version = o.result.Arg + w.rng.Uint64N(2)*w.rng.Uint64N(2*milli) // another participant may have a higher version
 		}
-		o.decided, o.resolve = true, w.send(resolveOf(o.try, o.version))
+		o.decided, o.resolve = true, w.send(resolveOf(o.attempt, o.version))
 	}
 }
 
 func (w *world) readAt(key string, free bool) {
 	mode := []wire.PastMode{wire.ReadAt, wire.ReadLatest, wire.Recheck, wire.PastRead}[w.rng.IntN(4)]
-	near := []uint64{w.applied.Stamp, w.floor, w.store.Now(), w.store.Now() + milli}[w.rng.IntN(4)]
+	near := []uint64{w.applied.Timestamp, w.floor, w.store.Now(), w.store.Now() + milli}[w.rng.IntN(4)]
 	at := max(near+w.rng.Uint64N(8), 5) - 4
 	covered := mode != wire.PastRead && max(at, w.store.Now()) <= w.ceiling
 	switch p := w.read(readOf(key, mode, at)); {
@@ -164,7 +164,7 @@ func (w *world) elect() {
 	}
 	w.applied.Term, w.applied.OpenIntent = w.status.Term, w.machine.Applied().Atomic.OpenIntent
 	for _, o := range lost {
-		o.complete(wire.Answer{Code: wire.NotLeader})
+		o.complete(wire.Response{Code: wire.NotLeader})
 	}
 }
 

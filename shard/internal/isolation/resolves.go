@@ -45,22 +45,22 @@ type resolving struct {
 }
 
 // Complete implements Waiter. If the Resolve was applied, the locks that it released are no longer published.
-func (w *resolving) Complete(req uint64, a wire.Answer) {
+func (w *resolving) Complete(req uint64, resp wire.Response) {
 	w.q.mu.Lock()
 	delete(w.q.mu.versions, w.id)
 	w.q.mu.Unlock()
-	w.waiter.Complete(req, a)
+	w.waiter.Complete(req, resp)
 }
 
 // add takes a valid Resolve or Forget, and completes it later.
 func (q *resolveQueue) add(op *wire.Op, req Request, now time.Duration) {
 	s := q.shard
-	delay, watched, parts := op.Code == wire.OpForget, s.replica.Watched(), s.Parts()
+	delay, watched, participants := op.Code == wire.OpForget, s.replica.Watched(), s.Participants()
 	q.mu.Lock()
 	if op.Code == wire.OpResolve {
-		s.replica.Store().NoteStamp(op.Arg) // an intent or a read that passes its locks must choose a version from there on
+		s.replica.Store().NoteTimestamp(op.Arg) // an intent or a read that passes its locks must choose a version from there on
 		id := wire.TxnID(op.Value)
-		if _, known := q.mu.versions[id]; !known && parts.HasLocks(id) {
+		if _, known := q.mu.versions[id]; !known && participants.HasLocks(id) {
 			if q.mu.versions == nil {
 				q.mu.versions = make(map[wire.TxnID]uint64)
 			}
@@ -102,8 +102,8 @@ func (q *resolveQueue) flush() {
 	q.mu.Lock()
 	for i := range q.mu.delayed {
 		req := &q.mu.delayed[i]
-		if a, ok := req.Enqueue(req.Waiter, now); !ok {
-			refusals = append(refusals, func() { s.complete(req.Waiter, req.ID, a) })
+		if resp, ok := req.Enqueue(req.Waiter, now); !ok {
+			refusals = append(refusals, func() { s.complete(req.Waiter, req.ID, resp) })
 		}
 	}
 	q.mu.delayed = nil
@@ -141,7 +141,7 @@ func (q *resolveQueue) commits(id wire.TxnID) bool {
 
 // committedRow returns the row that p stores under a key, if the batch is known to be committed. An abort proves nothing to a
 // reader, because recovery also sends one for a batch that was committed and forgotten long ago.
-func (q *resolveQueue) committedRow(p *apply.Part, key []byte) (row wire.Row, ok bool) {
+func (q *resolveQueue) committedRow(p *apply.Participant, key []byte) (row wire.Row, ok bool) {
 	row.Version, _ = q.outcome(p.ID)
 	if row.Version != 0 {
 		row.Value, ok = p.Stores(key)

@@ -18,7 +18,7 @@ type Replica interface {
 	// BelowCeiling reports whether the replica leads, and every later leader will start with a floor of at least version.
 	BelowCeiling(version uint64) bool
 	// NotLeader returns the refusal that sends a client to the leader.
-	NotLeader() wire.Answer
+	NotLeader() wire.Response
 	// Watched reports whether a watch waits for the replica's rows.
 	Watched() bool
 	// Wake has the replica propose the requests that it has taken.
@@ -34,7 +34,7 @@ type Status struct {
 }
 
 // Applied is the part of a replica's applied state that concerns versions.
-type Applied struct{ Stamp, Term, OpenIntent uint64 }
+type Applied struct{ Timestamp, Term, OpenIntent uint64 }
 
 // Store is what the shards of one store share.
 type Store struct {
@@ -43,7 +43,7 @@ type Store struct {
 	Queued                 *atomic.Int64
 	GroupQueue, StoreQueue int64
 	// Busy counts and returns the refusal for a limit that is reached. ms is the pause that the client should make.
-	Busy func(limit string, ms uint64) wire.Answer
+	Busy func(limit string, ms uint64) wire.Response
 	// Waited is told how long a request has waited for locks.
 	Waited func(wire.OpCode, time.Duration)
 
@@ -59,7 +59,7 @@ type Store struct {
 
 // Waiter receives the one response to a request.
 type Waiter interface {
-	Complete(req uint64, a wire.Answer)
+	Complete(req uint64, resp wire.Response)
 }
 
 // Request is a request that may have to wait.
@@ -69,7 +69,7 @@ type Request struct {
 	Waiter    Waiter
 	// A write has its encoded operation, and a function that hands it to the replica or returns the refusal.
 	Raw     []byte
-	Enqueue func(w Waiter, now time.Duration) (refusal wire.Answer, ok bool)
+	Enqueue func(w Waiter, now time.Duration) (refusal wire.Response, ok bool)
 }
 
 // Shard is the isolation state of one replica. It is safe for concurrent use. A store has many idle replicas, so all that only
@@ -111,17 +111,17 @@ func (s *Shard) ensureLocks() *locks {
 // HasLocks reports whether the shard has ever met a two-phase commit, a claim or an intent.
 func (s *Shard) HasLocks() bool { return s.locks.Load() != nil }
 
-func (s *Shard) complete(w Waiter, id uint64, a wire.Answer) {
-	a.Req, a.Version = id, s.replica.Status().Epoch
-	w.Complete(id, a)
+func (s *Shard) complete(w Waiter, id uint64, resp wire.Response) {
+	resp.Req, resp.Version = id, s.replica.Status().Epoch
+	w.Complete(id, resp)
 }
 
-// lockTable holds a shard's two-phase commit records at one applied index. They belong to the state machine (apply/parts.go). Apply
+// lockTable holds a shard's two-phase commit records at one applied index. They belong to the state machine (apply/participants.go). Apply
 // announces the next table before it commits its batch, and publishes it afterwards.
 type lockTable struct {
-	parts *apply.Parts
-	stamp uint64 // Store.Logged when it was announced
-	next  atomic.Pointer[lockTable]
+	participants *apply.Participants
+	timestamp    uint64 // Store.Logged when it was announced
+	next         atomic.Pointer[lockTable]
 }
 
 // newest returns the last table that was announced. t may be nil, and the result is then.
@@ -140,18 +140,18 @@ func (s *Shard) published() *lockTable {
 	return nil
 }
 
-// Parts returns the published records.
-func (s *Shard) Parts() *apply.Parts {
+// Participants returns the published records.
+func (s *Shard) Participants() *apply.Participants {
 	if t := s.published(); t != nil {
-		return t.parts
+		return t.participants
 	}
 	return nil
 }
 
 // Announce tells readers which records the state machine is about to commit.
-func (s *Shard) Announce(parts *apply.Parts) {
-	if parts != s.Parts() {
-		s.ensureLocks().table.Load().next.Store(&lockTable{parts: parts, stamp: s.replica.Store().Logged()})
+func (s *Shard) Announce(participants *apply.Participants) {
+	if participants != s.Participants() {
+		s.ensureLocks().table.Load().next.Store(&lockTable{participants: participants, timestamp: s.replica.Store().Logged()})
 	}
 }
 
@@ -166,7 +166,7 @@ func (s *Shard) Ordered(version uint64) bool {
 		return false
 	}
 	t := s.published().newest()
-	return (t == nil || t.stamp <= version) && s.replica.Store().reshaped.Load() <= version
+	return (t == nil || t.timestamp <= version) && s.replica.Store().reshaped.Load() <= version
 }
 
 // Publish makes the announced records the ones that readers go by. If it returns true, the caller must call Advance soon.
@@ -196,9 +196,9 @@ func (s *Shard) Closed() bool { return s.HasLocks() && s.locks.Load().queue.clos
 // Settled returns the highest version up to which an applied state has all writes of a span (N2). A prepared participant may commit
 // with any version from its own on. The caller has taken the state before.
 func (s *Shard) Settled(at Applied, span wire.Span) uint64 {
-	version := min(at.Stamp, at.OpenIntent-1) // 0 wraps around
+	version := min(at.Timestamp, at.OpenIntent-1) // 0 wraps around
 	for t := s.published(); t != nil; t = t.next.Load() {
-		for _, p := range t.parts.Locked() {
+		for _, p := range t.participants.Locked() {
 			if p.Version <= version && p.Locks.Writes.Meets(wire.Spans{span}) {
 				version = p.Version - 1
 			}

@@ -321,7 +321,7 @@ func (st *store) stray(leader *replica) {
 	if r := st.replica(leader.shard); r != nil {
 		m := raftpb.Message{Type: raftpb.MsgPreVoteResp, Reject: true, From: leader.id, To: r.id,
 			Term: r.rn.BasicStatus().Term + 1}
-		r.inbox = append(r.inbox, &message{from: leader.st.id, to: st.id, life: leader.st.life, shard: r.shard, m: m})
+		r.inbox = append(r.inbox, &message{from: leader.st.id, to: st.id, incarnation: leader.st.incarnation, shard: r.shard, m: m})
 		r.visit()
 	}
 }

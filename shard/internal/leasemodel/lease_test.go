@@ -98,29 +98,29 @@ func (r *replica) step(m *message) {
 			r.promise = given{store: m.from, epoch: e, term: st.Term}
 		}
 	case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp:
-		if st.RaftState != raft.StateLeader || m.stamp.epoch == 0 {
+		if st.RaftState != raft.StateLeader || m.ack.epoch == 0 {
 			return
 		}
-		old, s := r.stamps[m.m.From], m.stamp
+		old, s := r.acks[m.m.From], m.ack
 		if s.epoch > old.epoch || s.epoch == old.epoch && s.commit > old.commit {
-			r.stamps[m.m.From] = m.stamp
+			r.acks[m.m.From] = m.ack
 		}
 	}
 }
 
 // send gives a message to the network, stamped if it answers the leader that was promised something.
 func (r *replica) send(m raftpb.Message) {
-	var s stamp
+	var s leaseAck
 	if m.Type == raftpb.MsgAppResp || m.Type == raftpb.MsgHeartbeatResp {
 		if p := r.promise; p.term == m.Term && p.store == storeOf(m.To) && p.epoch != 0 {
-			s = stamp{epoch: p.epoch, commit: r.commit}
+			s = leaseAck{epoch: p.epoch, commit: r.commit}
 		}
 	}
 	if m.Type == raftpb.MsgTimeoutNow {
 		r.st.w.stats.transfers++
 	}
 	m.Entries = slices.Clone(m.Entries) // raft keeps and changes the slices that it is given
-	r.st.sendRaft(&message{from: r.st.id, to: storeOf(m.To), life: r.st.life, shard: r.shard, m: m, stamp: s})
+	r.st.sendRaft(&message{from: r.st.id, to: storeOf(m.To), incarnation: r.st.incarnation, shard: r.shard, m: m, ack: s})
 }
 
 // tick moves raft's clock, if it may move.
@@ -180,7 +180,7 @@ func (r *replica) leave() {
 	st := r.rn.BasicStatus()
 	var to uint64
 	r.rn.WithProgress(func(id uint64, typ raft.ProgressType, pr tracker.Progress) {
-		if typ == raft.ProgressTypePeer && pr.Match == last && st.Commit == last && r.stamps[id].commit >= st.Commit {
+		if typ == raft.ProgressTypePeer && pr.Match == last && st.Commit == last && r.acks[id].commit >= st.Commit {
 			to = id
 		}
 	})
@@ -233,7 +233,7 @@ func (r *replica) publish(rd *raft.Ready) {
 	if leads && r.leads == 0 {
 		i := slices.IndexFunc(rd.Entries, func(e raftpb.Entry) bool { return e.Term == st.Term })
 		r.leads, r.first = st.Term, rd.Entries[i].Index
-		r.stamps, r.promise = map[uint64]stamp{}, given{}
+		r.acks, r.promise = map[uint64]leaseAck{}, given{}
 		w.stats.elections++
 		w.logf("%s/%d leads in term %d", r.shard, r.id, st.Term)
 		for key := r.m.lo; key < r.m.hi; key++ { // the first reads come before anything is committed in the term
@@ -273,7 +273,7 @@ func (r *replica) refresh() {
 	count := func(ids []uint64) (half []voter) {
 		for _, id := range ids {
 			v := voter{id: id}
-			switch s := r.stamps[id]; {
+			switch s := r.acks[id]; {
 			case id == r.id:
 			case w.without(V2):
 				v.epoch = r.st.live.held(storeOf(id))
@@ -300,7 +300,7 @@ func (r *replica) steady() bool {
 	skips := last > r.awaited && r.deadline == 0 && r.stays() && len(r.m.conf.VotersOutgoing) == 0 && r.lease.holds(r.st.live)
 	r.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if held := r.st.live.held(storeOf(id)); id != r.id && held != 0 {
-			skips = skips && r.stamps[id].epoch == held && pr.Match >= r.awaited
+			skips = skips && r.acks[id].epoch == held && pr.Match >= r.awaited
 		}
 	})
 	r.awaited = last
@@ -327,7 +327,7 @@ func (r *replica) sleep() {
 		if held == 0 {
 			return // it is down
 		}
-		s := r.stamps[id]
+		s := r.acks[id]
 		ready = ready && s.epoch == held && pr.Match == last && s.commit == st.Commit
 	})
 	if ready {

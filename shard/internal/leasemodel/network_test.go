@@ -49,7 +49,7 @@ func (w *world) carry(l link, deliver func()) {
 		if w.chance(f.slow) {
 			d = w.between(2*time.Millisecond, f.tail)
 		}
-		w.inLife(d, w.store(l.to), 0, deliver)
+		w.inIncarnation(d, w.store(l.to), 0, deliver)
 	}
 }
 
@@ -57,7 +57,7 @@ func (st *store) sendRaft(m *message) {
 	w := st.w
 	if w.tracing() {
 		w.logf("    %s>%s %s %s term %d commit %d index %d ents %d rej %v stamp %x", m.from, m.to, m.shard, m.m.Type,
-			m.m.Term, m.m.Commit, m.m.Index, len(m.m.Entries), m.m.Reject, m.stamp.epoch)
+			m.m.Term, m.m.Commit, m.m.Index, len(m.m.Entries), m.m.Reject, m.ack.epoch)
 	}
 	to := w.store(m.to)
 	w.carry(link{m.from, m.to, laneRaft}, func() {
@@ -69,6 +69,6 @@ func (st *store) sendRaft(m *message) {
 
 func (st *store) sendBody(b body) {
 	w := st.w
-	to, life := w.store(b.to), st.life
-	w.carry(link{st.id, b.to, laneLive}, func() { to.live.receive(st.id, life, b.payload) })
+	to, incarnation := w.store(b.to), st.incarnation
+	w.carry(link{st.id, b.to, laneLive}, func() { to.live.receive(st.id, incarnation, b.payload) })
 }

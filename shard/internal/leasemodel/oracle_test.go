@@ -160,13 +160,13 @@ func (q *read) view() {
 	}
 	v := r.m
 	if w.chance(0.5) {
-		q.answer(&v)
+		q.respond(&v)
 	} else {
-		w.in(w.between(10*time.Microsecond, 20*time.Millisecond), r.st, func() { q.answer(&v) })
+		w.in(w.between(10*time.Microsecond, 20*time.Millisecond), r.st, func() { q.respond(&v) })
 	}
 }
 
-func (q *read) answer(v *machine) {
+func (q *read) respond(v *machine) {
 	r := q.r
 	w := r.st.w
 	l := r.lease

@@ -95,11 +95,11 @@ type replica struct {
 
 	// The worker's part of the lease rules.
 	promise   given
-	stamps    map[uint64]stamp // of followers, in the term that it leads in
-	first     uint64           // index of that term's first entry
-	givenUp   uint64           // term for whose rest the lease is given up (V4)
-	deadline  int              // ticks until a transfer without a result ends the leadership; 0: no transfer
-	awaited   uint64           // the last index at the previous tick
+	acks      map[uint64]leaseAck // of followers, in the term that it leads in
+	first     uint64              // index of that term's first entry
+	givenUp   uint64              // term for whose rest the lease is given up (V4)
+	deadline  int                 // ticks until a transfer without a result ends the leadership; 0: no transfer
+	awaited   uint64              // the last index at the previous tick
 	asleep    bool
 	destroyed bool
 
@@ -114,9 +114,9 @@ type given struct {
 	term  uint64
 }
 
-// stamp is what a follower's answer says: the epoch under which it has stepped the leader's message, and its commit
+// leaseAck is what a follower's answer says: the epoch under which it has stepped the leader's message, and its commit
 // index.
-type stamp struct {
+type leaseAck struct {
 	epoch, commit uint64
 }
 

@@ -49,7 +49,7 @@ func newSupport(st *store) *support {
 	s := &support{st: st}
 	w := st.w
 	cfg := liveness.Config{
-		Store: st.id, Incarnation: st.life, Promise: promise, Margin: margin, Interval: beat,
+		Store: st.id, Incarnation: st.incarnation, Promise: promise, Margin: margin, Interval: heartbeat,
 		CheckInterval: -1, Clock: boot{st},
 		Send: func(to base.StoreID, payload []byte) { s.sent = append(s.sent, body{to, payload}) },
 		Hooks: liveness.Hooks{
@@ -72,7 +72,7 @@ func newSupport(st *store) *support {
 			},
 		},
 	}
-	if st.life > 1 {
+	if st.incarnation > 1 {
 		cfg.Recorded = promise
 	}
 	if w.without(Margin) {
@@ -106,8 +106,8 @@ func (s *support) ask() {
 	s.flush()
 }
 
-func (s *support) receive(from base.StoreID, life uint64, payload []byte) {
-	s.mon.Receive(from, life, payload)
+func (s *support) receive(from base.StoreID, incarnation uint64, payload []byte) {
+	s.mon.Receive(from, incarnation, payload)
 	s.flush()
 }
 

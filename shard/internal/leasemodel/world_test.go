@@ -14,11 +14,11 @@ import (
 
 // The protocol's settings, as a cluster has them by default.
 const (
-	promise  = 800 * time.Millisecond // D
-	margin   = 0.05                   // bound on the ratio of the rates of any two clocks
-	beat     = 250 * time.Millisecond // between beats of stores
-	interval = 100 * time.Millisecond // between ticks
-	election = 10                     // ElectionTick
+	promise   = 800 * time.Millisecond // D
+	margin    = 0.05                   // bound on the ratio of the rates of any two clocks
+	heartbeat = 250 * time.Millisecond // between beats of stores
+	interval  = 100 * time.Millisecond // between ticks
+	election  = 10                     // ElectionTick
 )
 
 // world is one run: all stores, the network between them, and what is yet to happen. It moves by run only, on one
@@ -74,11 +74,11 @@ func (s *stats) add(o stats) {
 // event is something to do at a time. One of a store waits while the store is paused, and is void once it has died,
 // unless it is of any life.
 type event struct {
-	at   time.Duration
-	seq  uint64
-	st   *store // nil: of nobody
-	life uint64 // 0: of whichever there is
-	do   func()
+	at          time.Duration
+	seq         uint64
+	st          *store // nil: of nobody
+	incarnation uint64 // 0: of whichever there is
+	do          func()
 }
 
 // events is a heap, the next one first.
@@ -125,16 +125,16 @@ func (q *events) pop() *event {
 
 // in does something after a while of real time; on a store, in its present life, if one is given.
 func (w *world) in(d time.Duration, st *store, do func()) {
-	life := uint64(0)
+	incarnation := uint64(0)
 	if st != nil {
-		life = st.life
+		incarnation = st.incarnation
 	}
-	w.inLife(d, st, life, do)
+	w.inIncarnation(d, st, incarnation, do)
 }
 
-func (w *world) inLife(d time.Duration, st *store, life uint64, do func()) {
+func (w *world) inIncarnation(d time.Duration, st *store, incarnation uint64, do func()) {
 	w.seq++
-	w.events.push(&event{at: w.now + d, seq: w.seq, st: st, life: life, do: do})
+	w.events.push(&event{at: w.now + d, seq: w.seq, st: st, incarnation: incarnation, do: do})
 }
 
 // until lets the world run until a time, the end, or a breach.
@@ -143,7 +143,7 @@ func (w *world) until(end time.Duration) {
 		ev := w.events.pop()
 		w.now = ev.at
 		if st := ev.st; st != nil {
-			if !st.up || ev.life != 0 && st.life != ev.life {
+			if !st.up || ev.incarnation != 0 && st.incarnation != ev.incarnation {
 				continue
 			}
 			if w.now < st.paused {
@@ -199,14 +199,14 @@ type store struct {
 	disks []*disk                 // by shard
 	gone  map[base.ShardID]uint64 // the highest replica id destroyed here
 
-	up       bool
-	life     uint64        // incarnation
-	born     time.Duration // on its own clock
-	paused   time.Duration // until then, in real time
-	deferred []*event
-	replicas []*replica // by shard
-	live     *support
-	seen     map[base.StoreID]uint64 // the highest incarnation heard of
+	up          bool
+	incarnation uint64        // incarnation
+	born        time.Duration // on its own clock
+	paused      time.Duration // until then, in real time
+	deferred    []*event
+	replicas    []*replica // by shard
+	live        *support
+	seen        map[base.StoreID]uint64 // the highest incarnation heard of
 
 	applyLag time.Duration // what applying a run of entries takes at least
 	syncLag  time.Duration
@@ -233,7 +233,7 @@ func (st *store) replica(shard base.ShardID) *replica {
 func (st *store) start() {
 	w := st.w
 	st.up = true
-	st.life++
+	st.incarnation++
 	st.born = st.clock()
 	st.paused, st.deferred = 0, nil
 	st.seen = map[base.StoreID]uint64{}
@@ -242,8 +242,8 @@ func (st *store) start() {
 	for _, d := range st.disks {
 		st.load(d)
 	}
-	st.tick(st.life)
-	w.logf("%s starts its life %d", st, st.life)
+	st.tick(st.incarnation)
+	w.logf("%s starts its life %d", st, st.incarnation)
 }
 
 // stop ends a life at once. Of a sync under way nobody knows whether it happened.
@@ -262,10 +262,10 @@ func (st *store) stop() {
 func (st *store) pause(d time.Duration) {
 	w := st.w
 	st.paused = max(st.paused, w.now+d)
-	life := st.life
+	incarnation := st.incarnation
 	w.logf("%s is paused for %s", st, d)
 	w.in(d, nil, func() {
-		if st.life != life || w.now < st.paused {
+		if st.incarnation != incarnation || w.now < st.paused {
 			return
 		}
 		late := st.deferred
@@ -277,9 +277,9 @@ func (st *store) pause(d time.Duration) {
 }
 
 // tick is the store's ticker.
-func (st *store) tick(life uint64) {
+func (st *store) tick(incarnation uint64) {
 	st.w.in(st.real(interval), st, func() {
-		if st.life == life {
+		if st.incarnation == incarnation {
 			st.live.tick()
 			if st.w.chance(0.05) {
 				st.live.ask()
@@ -288,31 +288,31 @@ func (st *store) tick(life uint64) {
 				r.ticks = min(r.ticks+1, election/2)
 				r.visit()
 			}
-			st.tick(life)
+			st.tick(incarnation)
 		}
 	})
 }
 
 // quarantined is V7: the store may have promised something in its previous life that still binds it.
 func (st *store) quarantined() bool {
-	return st.life > 1 && st.clock() < st.born+promise && !st.w.without(V7)
+	return st.incarnation > 1 && st.clock() < st.born+promise && !st.w.without(V7)
 }
 
 // message is one raft message on the wire.
 type message struct {
-	from, to base.StoreID
-	life     uint64 // of the sender
-	shard    base.ShardID
-	m        raftpb.Message
-	stamp    stamp
+	from, to    base.StoreID
+	incarnation uint64 // of the sender
+	shard       base.ShardID
+	m           raftpb.Message
+	ack         leaseAck
 }
 
 // receive hands a raft message to its replica, which may have to be made for it.
 func (st *store) receive(m *message) {
-	if m.life < st.seen[m.from] {
+	if m.incarnation < st.seen[m.from] {
 		return // V13: frames of an older incarnation
 	}
-	st.seen[m.from] = m.life
+	st.seen[m.from] = m.incarnation
 	r := st.replica(m.shard)
 	if r == nil {
 		if r = st.create(m.from, m.shard, m.m.To); r == nil {

@@ -173,8 +173,8 @@ func (m *Meter) Absorb(from *Meter, now time.Duration) {
 // CountRead counts the start of a read, and reports whether to time it.
 func (m *Meter) CountRead() (picked bool) { return Picked(m.reads.Add(1)) }
 
-// CountAnswer counts the bytes of a read's answer.
-func (m *Meter) CountAnswer(bytes int) { m.readBytes.Add(uint64(bytes)) }
+// CountResponse counts the bytes of a read's answer.
+func (m *Meter) CountResponse(bytes int) { m.readBytes.Add(uint64(bytes)) }
 
 // CountReadTime counts the duration of a read that was picked, for itself and for those that were not.
 func (m *Meter) CountReadTime(took time.Duration) { m.nanos.Add(uint64(took) * SampleEvery) }

@@ -74,28 +74,28 @@ func (s *Sampler) turnLocked(now time.Duration) {
 }
 
 // Read takes a read that was picked for the sample (Picked), and its whole encoded answer.
-func (s *Sampler) Read(op *wire.Op, answer []byte, now time.Duration) {
-	var a wire.Answer
-	if _, err := wire.DecodeAnswer(answer, &a); err != nil || a.Code != wire.OK && a.Code != wire.NotFound {
+func (s *Sampler) Read(op *wire.Op, response []byte, now time.Duration) {
+	var resp wire.Response
+	if _, err := wire.DecodeResponse(response, &resp); err != nil || resp.Code != wire.OK && resp.Code != wire.NotFound {
 		return
 	}
 	lo, hi := op.Key, []byte(nil)
 	if op.Code == wire.OpScan {
-		if lo, hi = scanned(op, &a); hi == nil {
+		if lo, hi = scanned(op, &resp); hi == nil {
 			return
 		}
 	}
-	s.offer(lo, hi, float64(len(answer)+requestWeight), false, now)
+	s.offer(lo, hi, float64(len(response)+requestWeight), false, now)
 }
 
 // scanned returns the span of keys that a scan has read. A scan that stopped early has not touched its whole range.
-func scanned(op *wire.Op, a *wire.Answer) (lo, hi []byte) {
-	if a.Flags&wire.FlagMore == 0 {
+func scanned(op *wire.Op, resp *wire.Response) (lo, hi []byte) {
+	if resp.Flags&wire.FlagMore == 0 {
 		return op.Key, op.Value
 	}
 	var row wire.Row
-	a.CutTrailer(op)
-	rows, _ := a.Page()
+	resp.CutTrailer(op)
+	rows, _ := resp.Page()
 	for b := rows; len(b) > 0; {
 		rest, err := wire.DecodeRow(b, &row)
 		if err != nil {

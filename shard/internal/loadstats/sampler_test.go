@@ -315,14 +315,14 @@ func TestAVerdictRestsOnTheLastWholeWindowOnly(t *testing.T) {
 func TestTheSpanOfARequestIsWhatItTouched(t *testing.T) {
 	key := func(k string) []byte { return base.UserKey([]byte(k)) }
 	page := func(more bool, keys ...string) []byte {
-		a := wire.Answer{Code: wire.OK}
+		resp := wire.Response{Code: wire.OK}
 		if more {
-			a.Flags = wire.FlagMore
+			resp.Flags = wire.FlagMore
 		}
 		for _, k := range keys {
-			a.Payload = (&wire.Row{Key: key(k), Value: []byte("v")}).Append(a.Payload)
+			resp.Payload = (&wire.Row{Key: key(k), Value: []byte("v")}).Append(resp.Payload)
 		}
-		return a.Append(nil)
+		return resp.Append(nil)
 	}
 	steps := func(subs ...wire.Sub) (out []byte) {
 		for i := range subs {
@@ -334,11 +334,11 @@ func TestTheSpanOfARequestIsWhatItTouched(t *testing.T) {
 	back := scan
 	back.Flags = wire.FlagReverse
 	for name, c := range map[string]struct {
-		op     wire.Op
-		answer []byte // of reads
-		lo, hi string // hi empty: a key
+		op       wire.Op
+		response []byte // of reads
+		lo, hi   string // hi empty: a key
 	}{
-		"get":                     {wire.Op{Code: wire.OpGet, Key: key("k")}, (&wire.Answer{Code: wire.NotFound}).Append(nil), "k", ""},
+		"get":                     {wire.Op{Code: wire.OpGet, Key: key("k")}, (&wire.Response{Code: wire.NotFound}).Append(nil), "k", ""},
 		"whole scan":              {scan, page(false, "b", "c"), "a", "z"},
 		"page":                    {scan, page(true, "b", "c"), "a", "c\x00"},
 		"reverse page":            {back, page(true, "y", "x"), "x", "z"},
@@ -350,8 +350,8 @@ func TestTheSpanOfARequestIsWhatItTouched(t *testing.T) {
 		"batch beyond a deletion": {wire.Op{Code: wire.OpBatch, Key: key("k"), Value: steps(wire.Sub{Code: wire.OpDeleteRange, Key: key("b"), Value: key("c")}, wire.Sub{Code: wire.OpPut, Key: key("k")})}, nil, "b", "k\x00"},
 	} {
 		s := New(1, 0)
-		if c.answer != nil {
-			s.Read(&c.op, c.answer, 0)
+		if c.response != nil {
+			s.Read(&c.op, c.response, 0)
 		} else {
 			for range 1000 { // one in so many
 				s.Write(&c.op, 100, 0)
@@ -370,7 +370,7 @@ func TestTheSpanOfARequestIsWhatItTouched(t *testing.T) {
 		}
 	}
 	s := New(1, 0)
-	s.Read(&scan, (&wire.Answer{Code: wire.EpochMismatch}).Append(nil), 0)
+	s.Read(&scan, (&wire.Response{Code: wire.EpochMismatch}).Append(nil), 0)
 	if s.mu.cur.requests != 0 {
 		t.Error("a refused read counts")
 	}
@@ -387,7 +387,7 @@ func TestASplitByLoadCutsFewTransactions(t *testing.T) {
 						op.Key = fmt.Appendf(base.UserStart(), "%05d", account)
 						op.Value = (&wire.Sub{Code: wire.OpPut, Key: op.Key}).Append(op.Value)
 						if i%SampleEvery == 0 {
-							s.Read(&wire.Op{Code: wire.OpGet, Key: op.Key}, new(wire.Answer).Append(nil), now)
+							s.Read(&wire.Op{Code: wire.OpGet, Key: op.Key}, new(wire.Response).Append(nil), now)
 						}
 					}
 					s.Write(&op, op.Size(), now)

@@ -56,11 +56,11 @@ type replica struct {
 	applied machine // a crash may keep it
 	flushed machine // a crash keeps it; the log is truncated up to here
 
-	life
+	incarnation
 }
 
-// life is what a crash loses.
-type life struct {
+// incarnation is what a crash loses.
+type incarnation struct {
 	rn      *raft.RawNode
 	storage *raft.MemoryStorage
 	log     []raftpb.Entry // all of storage, by index
@@ -113,7 +113,7 @@ func (r *replica) start() {
 		r.flushed = r.applied
 	}
 	hard, first := r.stored.hard, r.flushed.index
-	r.life = life{
+	r.incarnation = incarnation{
 		storage: raft.NewMemoryStorage(), log: slices.Clone(r.stored.log), term: hard.Term, vote: hard.Vote, conf: r.applied.conf,
 		commit: max(hard.Commit, r.applied.index), confEntry: uint64(len(r.stored.log) - 1),
 	}

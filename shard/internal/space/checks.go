@@ -51,17 +51,17 @@ func AddsBytes(op *wire.Op) bool {
 // CheckWrite has a leader refuse a write for which there is no room on this disk or on those of a quorum. Arg of the answer
 // says whether it makes sense to try again. The records of the control plane always pass, since without them no shard
 // could be moved and no node be added.
-func (p *Policy) CheckWrite(sh Shard, op *wire.Op) (a wire.Answer, ok bool) {
+func (p *Policy) CheckWrite(sh Shard, op *wire.Op) (resp wire.Response, ok bool) {
 	if !p.Tight() || sh.Desc.Shard == base.MetaShard {
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	adds := AddsBytes(op)
 	if !adds && !op.RecordsValue() {
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	refusal, ok := p.CheckGrowth(sh)
 	if ok {
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	size, ok := p.UpkeepOf(op)
 	if !adds {
@@ -73,7 +73,7 @@ func (p *Policy) CheckWrite(sh Shard, op *wire.Op) (a wire.Answer, ok bool) {
 	case !ok:
 		return refusal, false
 	case size == 0:
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	return p.admitUpkeep(sh, op, size)
 }
@@ -104,47 +104,47 @@ func (p *Policy) borrows(sh Shard) bool {
 }
 
 // admitUpkeep counts the bytes of upkeep on a disk that is short of space, or refuses them if they do not fit.
-func (p *Policy) admitUpkeep(sh Shard, op *wire.Op, size int64) (a wire.Answer, ok bool) {
-	a = p.refusal("too little disk space is left even to record a deletion, which must leave half of disk-critical free")
+func (p *Policy) admitUpkeep(sh Shard, op *wire.Op, size int64) (resp wire.Response, ok bool) {
+	resp = p.refusal("too little disk space is left even to record a deletion, which must leave half of disk-critical free")
 	borrows := p.borrows(sh) && !isOwed(op) // its writer bounds what it owes, and can free no space until that is written
 	if size > p.fullSpare.Load() || borrows && p.borrowed.Load()+size > maxBorrowed {
-		a.Arg = wire.DiskFullForGood
-		return a, false
+		resp.Arg = wire.DiskFullForGood
+		return resp, false
 	}
 	if op.Code == wire.OpClaim { // it only announces a write
-		return wire.Answer{}, true
+		return wire.Response{}, true
 	}
 	left := p.spare.Add(-size)
 	if left < 0 { // the next measurement of the disk may allow it
 		p.spare.Add(size)
-		return a, false
+		return resp, false
 	}
 	if borrows {
 		p.borrowed.Add(size)
 	}
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }
 
 // refusal adds the thresholds and the remedy to the reason for refusing a write. A store knows only the levels of other disks.
-func (p *Policy) refusal(reason string) wire.Answer {
+func (p *Policy) refusal(reason string) wire.Response {
 	figures := "A disk is full below disk-critical, whose value on each node `shardctl health` shows"
 	if p.Level() != engine.SpaceOK {
 		figures = fmt.Sprintf("On %s, %s", p.cfg.Self, p.cfg.Describe())
 	}
-	return wire.Answer{Code: wire.DiskFull, Payload: []byte(reason + ". " + figures + ". Free disk space or add nodes")}
+	return wire.Response{Code: wire.DiskFull, Payload: []byte(reason + ". " + figures + ". Free disk space or add nodes")}
 }
 
 // CheckGrowth returns the answer to a write that adds bytes, if a leader has no room for it.
-func (p *Policy) CheckGrowth(sh Shard) (a wire.Answer, ok bool) {
+func (p *Policy) CheckGrowth(sh Shard) (resp wire.Response, ok bool) {
 	d := sh.Desc
-	refuse := func(arg uint64, format string, args ...any) (wire.Answer, bool) {
+	refuse := func(arg uint64, format string, args ...any) (wire.Response, bool) {
 		reason := fmt.Sprintf(format, args...)
 		if p.cfg.Leases || p.HasRoom(d) { // see DropsEntries
 			reason += "; reads and deletes still work"
 		}
-		a := p.refusal(reason)
-		a.Arg = arg
-		return a, false
+		resp := p.refusal(reason)
+		resp.Arg = arg
+		return resp, false
 	}
 	if !p.HasRoom(d) {
 		return refuse(wire.DiskFullForGood, "%s: no quorum of %s has free space", p.VotersShort(d, engine.SpaceCritical), sh.Desc.Shard)
@@ -166,5 +166,5 @@ func (p *Policy) CheckGrowth(sh Shard) (a wire.Answer, ok bool) {
 		return refuse(0, "%s, and other nodes do not respond: no quorum of %s has free space",
 			p.VotersShort(d, engine.SpaceCritical), sh.Desc.Shard)
 	}
-	return wire.Answer{}, true
+	return wire.Response{}, true
 }

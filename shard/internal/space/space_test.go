@@ -50,16 +50,16 @@ func TestALeaderTakesPutsWhileItAndALiveQuorumHaveRoom(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			p, sh := policy(tc.levels, tc.dead), Shard{Desc: three, Strained: tc.strained}
-			a, ok := p.CheckWrite(sh, &wire.Op{Code: wire.OpPut})
-			if ok != (tc.refusal == "") || !strings.Contains(string(a.Payload), tc.refusal) || a.Arg != tc.arg {
-				t.Errorf("a put gets %s, %d, %q; want %d, %q", a.Code, a.Arg, a.Payload, tc.arg, tc.refusal)
+			resp, ok := p.CheckWrite(sh, &wire.Op{Code: wire.OpPut})
+			if ok != (tc.refusal == "") || !strings.Contains(string(resp.Payload), tc.refusal) || resp.Arg != tc.arg {
+				t.Errorf("a put gets %s, %d, %q; want %d, %q", resp.Code, resp.Arg, resp.Payload, tc.arg, tc.refusal)
 			}
-			if a, ok := p.CheckWrite(sh, &wire.Op{Code: wire.OpDelete}); !ok {
-				t.Errorf("a delete gets %q", a.Payload)
+			if resp, ok := p.CheckWrite(sh, &wire.Op{Code: wire.OpDelete}); !ok {
+				t.Errorf("a delete gets %q", resp.Payload)
 			}
 			sh.Desc = &base.Descriptor{Shard: base.MetaShard, Replicas: three.Replicas}
-			if a, ok := p.CheckWrite(sh, &wire.Op{Code: wire.OpPut}); !ok {
-				t.Errorf("a put to the meta shard gets %q", a.Payload)
+			if resp, ok := p.CheckWrite(sh, &wire.Op{Code: wire.OpPut}); !ok {
+				t.Errorf("a put to the meta shard gets %q", resp.Payload)
 			}
 		})
 	}

@@ -37,7 +37,9 @@ const (
 	recheckAfter = time.Second            // by then the leader has removed a row, and its entry here with it
 )
 
-func stamps(d time.Duration) uint64 { return uint64(d.Milliseconds()) * (wire.StampSecond / 1000) }
+func timestamps(d time.Duration) uint64 {
+	return uint64(d.Milliseconds()) * (wire.TimestampSecond / 1000)
+}
 
 // Range holds the expiries of [From, To).
 type Range struct{ From, To uint64 }
@@ -57,7 +59,7 @@ func (c *Cursor) Take(entered, now uint64) (due Range, wait time.Duration, ok bo
 }
 
 // Ahead returns the range in which to look for the next entry after a pass.
-func Ahead(now uint64) Range { return Range{now + 1, now + stamps(Horizon)} }
+func Ahead(now uint64) Range { return Range{now + 1, now + timestamps(Horizon)} }
 
 // Skip moves to the first of the entries that were found ahead, or to the end of that range.
 func (c *Cursor) Skip(ahead Range, found []engine.Expiring) {
@@ -70,7 +72,7 @@ func (c *Cursor) Skip(ahead Range, found []engine.Expiring) {
 // Recheck returns the range of a second pass. left is the lowest expiry that has stayed behind, and the first pass has seen all
 // entries below swept. If more is true, the entries from rest on are too young, and need a later pass.
 func Recheck(left, swept, now uint64) (r Range, rest uint64, more bool) {
-	to := min(swept, now-stamps(recheckAfter))
+	to := min(swept, now-timestamps(recheckAfter))
 	return Range{left, to}, max(left, to), to < swept || left >= to
 }
 

@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	second  = wire.StampSecond
+	second  = wire.TimestampSecond
 	nothing = math.MaxUint64
 )
 
 var (
 	noon  = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
-	start = wire.StampAt(noon)
+	start = wire.TimestampAt(noon)
 )
 
 func TestTheFirstPassVisitsEachExpiryOnceAndSleepsInBetween(t *testing.T) {

@@ -167,8 +167,8 @@ func (c *Client) receive() {
 			c.err = fmt.Errorf("the connection has ended: %w", err)
 			return
 		}
-		if answer := c.take(f.ID); answer != nil {
-			answer <- f
+		if response := c.take(f.ID); response != nil {
+			response <- f
 		}
 	}
 }
@@ -176,22 +176,22 @@ func (c *Client) receive() {
 func (c *Client) take(id uint64) chan Frame {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	answer := c.mu.calls[id]
+	response := c.mu.calls[id]
 	delete(c.mu.calls, id)
-	return answer
+	return response
 }
 
 // Call returns the body of the answer.
 func (c *Client) Call(ctx context.Context, kind Kind, shard uint16, body []byte) ([]byte, error) {
-	answer := make(chan Frame, 1)
+	response := make(chan Frame, 1)
 	c.mu.Lock()
 	c.mu.last++
 	id := c.mu.last
-	c.mu.calls[id] = answer
+	c.mu.calls[id] = response
 	c.mu.Unlock()
 	c.conn.Send(Frame{ID: id, Shard: shard, Kind: kind, Body: body})
 	select {
-	case f := <-answer:
+	case f := <-response:
 		if f.Kind != OK {
 			return nil, fmt.Errorf("shard %d: %s", shard, f.Body)
 		}

@@ -143,8 +143,8 @@ func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check,
 // Asker returns the way to ask each node at its own address.
 func Asker(a *admin.Client) verdict.Asker {
 	return verdict.Asker{
-		At:       func(n *sharddv1.NodeInfo) (verdict.Node, error) { return askedNode{a.At(n.GetAddress())}, nil },
-		NoAnswer: func(address string, err error) string { return "at " + address + ": " + env.DialReason(err.Error()) },
+		At:         func(n *sharddv1.NodeInfo) (verdict.Node, error) { return askedNode{a.At(n.GetAddress())}, nil },
+		NoResponse: func(address string, err error) string { return "at " + address + ": " + env.DialReason(err.Error()) },
 	}
 }
 

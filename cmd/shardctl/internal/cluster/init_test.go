@@ -14,12 +14,12 @@ import (
 func TestInitWaitsForNodesThatDoNotListenYet(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
-		answers := map[string][]error{"late": {refused, refused, nil}, "there": {nil}, "unknown": {errors.New("no such host")}}
+		responses := map[string][]error{"late": {refused, refused, nil}, "there": {nil}, "unknown": {errors.New("no such host")}}
 		var asked []string
 		awaitListening(t.Context(), []string{"late", "there", "unknown"}, func(_ context.Context, addr string) error {
 			asked = append(asked, addr)
-			err := answers[addr][0]
-			answers[addr] = answers[addr][1:]
+			err := responses[addr][0]
+			responses[addr] = responses[addr][1:]
 			return err
 		})
 		if want := []string{"late", "late", "late", "there", "unknown"}; !slices.Equal(asked, want) {

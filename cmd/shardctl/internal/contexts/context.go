@@ -66,7 +66,7 @@ func CheckName(name string) error {
 func (f *File) parseContext(name, value *yaml.Node) error {
 	c := &Context{Name: name.Value}
 	if err := CheckName(c.Name); err != nil {
-		return f.wrong(fmt.Sprintf("line %d: %v", name.Line, err), mend)
+		return f.wrong(fmt.Sprintf("line %d: %v", name.Line, err), repairHint)
 	}
 	f.contexts = append(f.contexts, c)
 	if yamlfile.IsNull(value) {

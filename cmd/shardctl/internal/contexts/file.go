@@ -154,13 +154,13 @@ func (f *File) checkOwner(st fs.FileInfo) error {
 	return nil
 }
 
-const mend = "fix the file, or move it away and create the contexts again with `shardctl context add`"
+const repairHint = "fix the file, or move it away and create the contexts again with `shardctl context add`"
 
 // parse reads the document as editors leave it.
 func (f *File) parse(b []byte) error {
 	text, err := yamlfile.CheckedText(b)
 	if err != nil {
-		return f.wrong(err.Error(), mend)
+		return f.wrong(err.Error(), repairHint)
 	}
 	doc, err := yamlfile.Parse(text)
 	switch {
@@ -169,11 +169,11 @@ func (f *File) parse(b []byte) error {
 		if bytes.Contains(b, []byte("\n\t")) {
 			cause += " (some lines are indented with tabs, each of which counts as two spaces)"
 		}
-		return f.wrong(cause, mend)
+		return f.wrong(cause, repairHint)
 	case doc == nil:
 		return nil // an empty file has no contexts
 	case doc.Content[0].Kind != yaml.MappingNode:
-		return f.wrong("contains no contexts: want a line `contexts:` with their names below it", mend)
+		return f.wrong("contains no contexts: want a line `contexts:` with their names below it", repairHint)
 	}
 	f.doc = doc
 	return f.each(doc.Content[0], func(key, value *yaml.Node) error {
@@ -212,7 +212,7 @@ func (f *File) at(key *yaml.Node, cause string) error {
 	if pki.IsSecret(name) {
 		name = "a name"
 	}
-	return f.wrong(fmt.Sprintf("line %d: %s: %s", key.Line, name, cause), mend)
+	return f.wrong(fmt.Sprintf("line %d: %s: %s", key.Line, name, cause), repairHint)
 }
 
 func (f *File) text(key, value *yaml.Node, to *string) error {

@@ -157,15 +157,15 @@ func (b *bundle) ask(ctx context.Context, name string, question func(context.Con
 		defer func() { <-b.slots }()
 		ctx, cancel := context.WithTimeout(ctx, b.o.Timeout)
 		defer cancel()
-		answer, err := question(ctx)
+		response, err := question(ctx)
 		if err != nil {
 			b.lack(name, cause(err))
 			return
 		}
-		if m, ok := answer.(proto.Message); ok {
+		if m, ok := response.(proto.Message); ok {
 			b.redact(m)
 		}
-		b.add(name, answer)
+		b.add(name, response)
 	})
 }
 

@@ -143,11 +143,11 @@ type lockRow struct{ shard, state, age, batch, coordinator, client, mode, keys s
 func (l lockJSON) rows() (rows []lockRow) {
 	row := lockRow{shard: l.Shard, state: render.Either(l.State == "waiting", l.Operation+" waits", l.State),
 		age: render.Duration(render.Millis(l.AgeMS)), batch: cmp.Or(l.Batch, "-"), coordinator: cmp.Or(l.Coordinator, "-"),
-		client: cmp.Or(cli.Cut(l.Client, render.KeyWidth), "-")}
+		client: cmp.Or(cli.Truncate(l.Client, render.KeyWidth), "-")}
 	for _, k := range l.Keys {
-		row.mode, row.keys = k.Mode, cli.Cut(k.Key, render.KeyWidth)
+		row.mode, row.keys = k.Mode, cli.Truncate(k.Key, render.KeyWidth)
 		if k.Key == "" {
-			row.keys = cli.Cut(cmp.Or(k.Start, "first"), render.KeyWidth) + " .. " + cli.Cut(cmp.Or(k.End, "last"), render.KeyWidth)
+			row.keys = cli.Truncate(cmp.Or(k.Start, "first"), render.KeyWidth) + " .. " + cli.Truncate(cmp.Or(k.End, "last"), render.KeyWidth)
 		}
 		rows, row = append(rows, row), lockRow{}
 	}

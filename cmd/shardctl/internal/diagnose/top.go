@@ -127,7 +127,7 @@ type topModel struct {
 }
 
 type (
-	topAnswer struct {
+	topResponse struct {
 		by  string
 		t   *sharddv1.TopResponse
 		err error
@@ -146,7 +146,7 @@ func (m *topModel) question() tea.Cmd {
 	by, shards := m.by, uint32(max(m.height, 20))
 	return func() tea.Msg {
 		t, err := m.ask(by, shards)
-		return topAnswer{by, t, err}
+		return topResponse{by, t, err}
 	}
 }
 
@@ -163,7 +163,7 @@ func (m *topModel) Update(msg tea.Msg) (tea.Model, tea.Cmd) {
 			return m, m.tick()
 		}
 		return m, tea.Batch(m.question(), m.tick())
-	case topAnswer:
+	case topResponse:
 		m.asking = false
 		switch {
 		case msg.err != nil && !env.Retryable(msg.err):
@@ -259,7 +259,7 @@ func (s *topScreen) cut(lines []string, foot string) []string {
 	}
 	lines = append(lines, foot)
 	for i, l := range lines {
-		lines[i] = cli.Cut(l, s.width)
+		lines[i] = cli.Truncate(l, s.width)
 	}
 	return lines
 }

@@ -94,15 +94,15 @@ func TestAKeyChangesTheOrderOfTopAtOnce(t *testing.T) {
 	}
 }
 
-func TestTopBearsSilenceAndEndsOnWhatNoRepeatingMends(t *testing.T) {
+func TestTopBearsSilenceAndEndsOnWhatNoRepeatingFixes(t *testing.T) {
 	m, _ := topUnderTest()
 	m.Update(m.question()())
-	m.Update(topAnswer{by: m.by, err: &admin.Error{Call: "top", Kind: admin.ErrUnreachable}})
+	m.Update(topResponse{by: m.by, err: &admin.Error{Call: "top", Kind: admin.ErrUnreachable}})
 	m.now = func() time.Time { return time.Unix(1008, 0) }
 	if v := m.View().Content; !strings.Contains(v, "no response for 0:08, retrying") || !strings.Contains(v, "n3") {
 		t.Errorf("view %s", v)
 	}
-	_, cmd := m.Update(topAnswer{by: m.by, err: &admin.Error{Call: "top", Kind: admin.ErrUnsupported}})
+	_, cmd := m.Update(topResponse{by: m.by, err: &admin.Error{Call: "top", Kind: admin.ErrUnsupported}})
 	if cmd == nil || m.fatal == nil {
 		t.Error("asks a node that does not know the call for ever")
 	}

@@ -57,7 +57,7 @@ func newJobsList(o *env.Conn) *cobra.Command {
 // askedBy returns who started a job. If no name was recorded, it returns "user" or "driver". A stored job that has
 // neither came from a user.
 func askedBy(s *sharddv1.JobSpec) string {
-	return cli.Cut(cmp.Or(s.GetAskedBy(), s.GetOrigin(), "user"), 40)
+	return cli.Truncate(cmp.Or(s.GetAskedBy(), s.GetOrigin(), "user"), 40)
 }
 
 func newJobsShow(o *env.Conn) *cobra.Command {

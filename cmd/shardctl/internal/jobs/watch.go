@@ -156,7 +156,7 @@ func (d *drawing) lines(j *sharddv1.Job, elapsed time.Duration, trouble string, 
 		lines = append(lines, "  "+trouble)
 	}
 	for i, l := range lines {
-		lines[i] = cli.Cut(l, width)
+		lines[i] = cli.Truncate(l, width)
 	}
 	return lines
 }

@@ -106,7 +106,7 @@ func runSteps(ctx context.Context, c *cobra.Command, db *client.DB, steps []txnS
 			found = fmt.Sprintf("has version %d", e.Version)
 		}
 		err = cli.Fail(cli.ExitConflict, "Nothing was written.", "%s: %s does not hold: the key %s", s.place(),
-			cli.Cut(s.String(), 2*render.KeyWidth), found)
+			cli.Truncate(s.String(), 2*render.KeyWidth), found)
 		out := map[string]any{"committed": false, "failed": s.json(), "found": render.WithVersion(e.Version)}
 		return render.Print(c, asJSON, out, err, "")
 	}
@@ -424,7 +424,7 @@ func unknownStep(word string) error {
 	if info, err := os.Stat(word); word == "-" || err == nil && !info.IsDir() {
 		return fmt.Errorf("%q is not a step: to read steps from a file, pass --file", word)
 	}
-	if near := config.Similar(verbs, cli.Cut(word, render.KeyWidth)); near != "" {
+	if near := config.Similar(verbs, cli.Truncate(word, render.KeyWidth)); near != "" {
 		return fmt.Errorf("%.48q is not a step: did you mean %s?", word, near)
 	}
 	return fmt.Errorf("%.48q is not a step: want one of %s", word, strings.Join(verbs, ", "))

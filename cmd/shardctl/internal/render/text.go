@@ -67,7 +67,7 @@ func Abridge(names []string, most int) []string {
 
 // Pad  cuts or fills text to a width in columns.
 func Pad(s string, width int) string {
-	s = cli.Cut(s, width)
+	s = cli.Truncate(s, width)
 	return s + strings.Repeat(" ", max(0, width-utf8.RuneCountInString(s)))
 }
 
@@ -90,7 +90,7 @@ func Print(c *cobra.Command, asJSON bool, v any, err error, text string) error {
 }
 
 // Printable replaces the characters that could control a terminal. Use it for text that comes from a node.
-func Printable(text string) string { return cli.Cut(text, 1<<16) }
+func Printable(text string) string { return cli.Truncate(text, 1<<16) }
 
 // Write writes text, if there is any.
 func Write(w io.Writer, text string) (err error) {

@@ -32,8 +32,8 @@ const (
 	batchBytes = 512 << 10
 	// importRepeats is how often a batch whose outcome is not known is written again.
 	importRepeats = 5
-	// importPatience is for how long an import goes on while the cluster is too busy to store any of its batches.
-	importPatience = 2 * time.Minute
+	// importRetryTimeout is for how long an import goes on while the cluster is too busy to store any of its batches.
+	importRetryTimeout = 2 * time.Minute
 )
 
 type importFlags struct {
@@ -330,11 +330,11 @@ func (im *importer) noteProgress() {
 	im.moved = time.Now()
 }
 
-// progresses reports whether a batch has been stored within importPatience.
+// progresses reports whether a batch has been stored within importRetryTimeout.
 func (im *importer) progresses() bool {
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	return time.Since(im.moved) < importPatience
+	return time.Since(im.moved) < importRetryTimeout
 }
 
 // put sends one batch.
@@ -361,7 +361,7 @@ func (im *importer) put(ctx context.Context, rows []importRow) error {
 
 // write stores rows that were in one shard when they were grouped. Writing them twice does no harm.
 func (im *importer) write(ctx context.Context, rows []importRow) error {
-	for try := 1; ; {
+	for attempt := 1; ; {
 		err := im.put(ctx, rows)
 		if errors.Is(err, client.ErrConflict) {
 			if rows, err = im.toWrite(ctx, rows); err == nil && len(rows) > 0 {
@@ -372,8 +372,8 @@ func (im *importer) write(ctx context.Context, rows []importRow) error {
 		case err == nil:
 			im.noteProgress()
 			return nil
-		case errors.Is(err, client.ErrAmbiguous) && try < importRepeats && ctx.Err() == nil:
-			try++
+		case errors.Is(err, client.ErrAmbiguous) && attempt < importRepeats && ctx.Err() == nil:
+			attempt++
 		case errors.Is(err, client.ErrOverloaded) && im.progresses() && ctxutil.Sleep(ctx, 100*time.Millisecond):
 		default:
 			return err

@@ -78,9 +78,9 @@ func TestAnImportOutlastsOverloadWhileItMakesProgress(t *testing.T) {
 				t.Fatalf("%s priority: %v after %s", p, err, time.Since(began))
 			}
 		}
-		im.moved = time.Now().Add(-importPatience)
+		im.moved = time.Now().Add(-importRetryTimeout)
 		if err := im.write(low, rows[:1]); !errors.Is(err, client.ErrOverloaded) {
-			t.Errorf("an import that has made no progress for %s: %v", importPatience, err)
+			t.Errorf("an import that has made no progress for %s: %v", importRetryTimeout, err)
 		}
 	})
 }

@@ -106,8 +106,8 @@ func share(from, to proto.Message) {
 	})
 }
 
-// Spilled is a response that is too large for memory, and so is not a message. See Conn.TakeSpilled.
-type Spilled interface {
+// Spooled is a response that is too large for memory, and so is not a message. See Conn.TakeSpooled.
+type Spooled interface {
 	// Release frees the response.
 	Release()
 }
@@ -125,8 +125,8 @@ type Conn struct {
 	handlers sync.WaitGroup // of streams
 
 	release     func() // frees the last response; nil if that was a plain message
-	spilled     Spilled
-	spilledType protoreflect.MessageType
+	spooled     Spooled
+	spooledType protoreflect.MessageType
 }
 
 // Connect returns the connection for the caller of a request.
@@ -197,8 +197,8 @@ func (c *Conn) call(ctx context.Context, name string, req any) (any, error) {
 // hold takes over a response, and returns its message. It returns nil for a Spilled, which stands for a message of reply's type.
 func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
 	switch resp := resp.(type) {
-	case Spilled:
-		c.release, c.spilled, c.spilledType = resp.Release, resp, reply.ProtoReflect().Type()
+	case Spooled:
+		c.release, c.spooled, c.spooledType = resp.Release, resp, reply.ProtoReflect().Type()
 		return nil
 	case *rpc.Held:
 		c.release = resp.Gone
@@ -209,18 +209,18 @@ func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
 	return resp.(proto.Message)
 }
 
-// TakeSpilled returns the last response and the type of its message, if that response is Spilled. The caller has then received an
-// empty message. TakeSpilled returns each response only once, and nil otherwise.
-func (c *Conn) TakeSpilled() (Spilled, protoreflect.MessageType) {
-	spilled := c.spilled
-	c.spilled = nil
-	return spilled, c.spilledType
+// TakeSpooled returns the last response and the type of its message, if that response is Spilled. The caller has then received an
+// empty message. TakeSpooled returns each response only once, and nil otherwise.
+func (c *Conn) TakeSpooled() (Spooled, protoreflect.MessageType) {
+	spooled := c.spooled
+	c.spooled = nil
+	return spooled, c.spooledType
 }
 
 func (c *Conn) releaseLast() {
 	if c.release != nil {
 		c.release()
-		c.release, c.spilled = nil, nil
+		c.release, c.spooled = nil, nil
 	}
 }
 

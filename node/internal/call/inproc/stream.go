@@ -113,7 +113,7 @@ func (p serverEnd) SendMsg(m any) error {
 		}
 	case <-p.ctx.Done():
 		switch unsent := m.(type) {
-		case Spilled:
+		case Spooled:
 			unsent.Release()
 		case *rpc.Held:
 			unsent.Gone()

@@ -44,7 +44,7 @@ func (c *countingClock) Boot() time.Duration {
 func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 	wall := &skewedClock{Clock: clock.System()}
 	counted := &countingClock{Clock: wall}
-	v := &View{Latest: stores.NewReports(counted)}
+	v := &DriverView{Latest: stores.NewReports(counted)}
 	d := &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd(), NextReplicaID: 5}
 	for id := range base.ReplicaID(4) {
 		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: id + 1, Store: base.StoreID(id + 1), Role: base.RoleVoter})
@@ -97,7 +97,7 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 }
 
 // viewOf reports to v that n1 leads s2, with these replicas.
-func viewOf(t *testing.T, v *plan.View, confVer uint64, replicas ...base.ReplicaDesc) {
+func viewOf(t *testing.T, v *plan.ClusterView, confVer uint64, replicas ...base.ReplicaDesc) {
 	t.Helper()
 	d := &base.Descriptor{Shard: 2, Start: base.UserStart(), End: base.UserEnd(),
 		Epoch: base.Epoch{ConfVer: confVer, Version: 1}, NextReplicaID: 9, Replicas: replicas}
@@ -123,7 +123,7 @@ func TestAnEndedOperatorIsInFlightUntilTheViewShowsIt(t *testing.T) {
 		"of a person": func(d *driverState, now time.Duration) []*placement.Job { return nil }, // it is heard of no more
 	} {
 		t.Run(name, func(t *testing.T) {
-			v, d, now := plan.NewView(), newDriverState(), time.Minute
+			v, d, now := plan.NewClusterView(), newDriverState(), time.Minute
 			viewOf(t, v, 3, on1, on2, learner)
 			jobs := []*placement.Job{job}
 			if name == "of the driver" {
@@ -191,15 +191,15 @@ func TestOperatorsOfAnEarlierDriverGetADeadline(t *testing.T) {
 
 func TestAClockThatIsAheadOnceTrimsNoHistory(t *testing.T) {
 	ctx, dir, wall := t.Context(), placement.NewDirectory(memKV{}), &skewedClock{Clock: clock.System()}
-	w := &leadership{Driver: &Driver{cfg: DriverConfig{Dir: dir, View: &View{}, Clock: wall}}, term: 1, ctx: ctx}
+	w := &leadership{Driver: &Driver{cfg: DriverConfig{Dir: dir, View: &DriverView{}, Clock: wall}}, term: 1, ctx: ctx}
 	w.cfg.View.enterLocked(w.term)
 	if err := w.takeToken(); err != nil {
 		t.Fatal(err)
 	}
 	const merged = base.ShardID(99)
 	token, _ := w.heldToken()
-	event := placement.LifeEvent{UnixMS: uint64(wall.Wall().UnixMilli()), Kind: placement.LifeMergedInto}
-	if err := dir.AddLife(ctx, token, map[base.ShardID][]placement.LifeEvent{merged: {event}}); err != nil {
+	event := placement.HistoryEvent{UnixMS: uint64(wall.Wall().UnixMilli()), Kind: placement.HistoryMergedInto}
+	if err := dir.AddHistory(ctx, token, map[base.ShardID][]placement.HistoryEvent{merged: {event}}); err != nil {
 		t.Fatal(err)
 	}
 	const far = 2 * historyRetention
@@ -210,7 +210,7 @@ func TestAClockThatIsAheadOnceTrimsNoHistory(t *testing.T) {
 		wall.ahead = trim.ahead
 		wall.passed += trimInterval
 		w.writeHistory()
-		if history, err := dir.Life(ctx, merged, 10); err != nil || (len(history) > 0) != trim.kept {
+		if history, err := dir.History(ctx, merged, 10); err != nil || (len(history) > 0) != trim.kept {
 			t.Fatalf("trim %d: the history is %v: %v", i, history, err)
 		}
 	}

@@ -51,7 +51,7 @@ var errLostLeadership = errors.New("this node lost the leadership of the meta sh
 type DriverConfig struct {
 	Meta     metaLeadership
 	Dir      *placement.Directory
-	View     *View
+	View     *DriverView
 	Policy   *PolicyCache
 	Reports  *Receiver
 	Jobs     *jobs.Runner

@@ -48,8 +48,8 @@ type driverState struct {
 	last          plan.Round    // without its operators
 	blocked       string        // why the planner cannot run
 
-	events  map[base.ShardID][]placement.LifeEvent // not yet written to the shard histories
-	changed map[base.ShardID]time.Duration         // Boot time of the last split or merge
+	events  map[base.ShardID][]placement.HistoryEvent // not yet written to the shard histories
+	changed map[base.ShardID]time.Duration            // Boot time of the last split or merge
 	heat    plan.HotHistory
 	growth  plan.Growth
 }
@@ -80,7 +80,7 @@ func newDriverState() *driverState {
 	return &driverState{
 		running: make(map[uint64]*runningOperator), starting: make(map[*runningOperator]bool),
 		early: make(map[uint64]*placement.Job), nextID: transferIDs,
-		events: make(map[base.ShardID][]placement.LifeEvent), changed: make(map[base.ShardID]time.Duration),
+		events: make(map[base.ShardID][]placement.HistoryEvent), changed: make(map[base.ShardID]time.Duration),
 	}
 }
 
@@ -157,7 +157,7 @@ func (d *driverState) awaitReport(op *plan.Operator, now time.Duration) {
 
 // dropReported forgets the ended operators whose effect the view shows, or should show by now. It also starts to wait for
 // the operators of other jobs that have disappeared since the last round, because the driver is not told when those end.
-func (d *driverState) dropReported(v *plan.View, inFlight []*plan.Operator, now time.Duration) {
+func (d *driverState) dropReported(v *plan.ClusterView, inFlight []*plan.Operator, now time.Duration) {
 	current := make(map[base.ShardID]*plan.Operator, len(inFlight))
 	for _, op := range inFlight {
 		current[op.Shard] = op // the shard's lock allows only one operator

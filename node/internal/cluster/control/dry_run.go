@@ -46,8 +46,8 @@ const maxNames = 5
 type obstacles struct {
 	// fatal obstacles make the job fail at once, and so fail the dry run too.
 	fatal []string
-	// passing obstacles make the job wait or leave shards out. They end when a node comes back, for example.
-	passing []string
+	// transient obstacles make the job wait or leave shards out. They end when a node comes back, for example.
+	transient []string
 }
 
 // AddObstacles appends to the plan of a dry run a step that lists its obstacles, if it has any. The search gets half of the
@@ -65,7 +65,7 @@ func (dry *DryRun) AddObstacles(ctx context.Context, j *placement.Job) {
 		})
 		return
 	}
-	lines := slices.Concat(found.fatal, found.passing)
+	lines := slices.Concat(found.fatal, found.transient)
 	if len(lines) == 0 {
 		return
 	}
@@ -90,7 +90,7 @@ func (dry *DryRun) find(ctx context.Context, j *placement.Job) (obstacles, error
 		if shards, err = dry.Jobs.Holding(ctx, s.From); err != nil {
 			return obstacles{}, err
 		}
-		return obstacles{passing: dry.Blockers(s.From, nodes, shards)}, nil
+		return obstacles{transient: dry.Blockers(s.From, nodes, shards)}, nil
 	case s.Kind == placement.JobMerge:
 		return dry.mergeObstacles(ctx, j, nodes)
 	case s.Kind == placement.JobSplit && len(s.Keys) == 0:
@@ -102,7 +102,7 @@ func (dry *DryRun) find(ctx context.Context, j *placement.Job) (obstacles, error
 	case s.Kind == placement.JobScatter && s.Shard == 0:
 		shards, err = dry.shardsIn(ctx, s.Start, s.End)
 	}
-	return obstacles{passing: withoutQuorum(shards, nodes)}, err
+	return obstacles{transient: withoutQuorum(shards, nodes)}, err
 }
 
 // shardsOf returns the shards that contain the keys, which ascend.
@@ -160,7 +160,7 @@ func (dry *DryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes n
 	// the learner of a cancelled move is removed.
 	learners := &out.fatal
 	if dry.Dir.Busy(ctx, j) != nil {
-		learners = &out.passing
+		learners = &out.transient
 	}
 	for _, id := range []base.ShardID{j.Spec.Shard, j.Spec.Right} {
 		now, err := dry.Ops.Status(ctx, id)
@@ -172,7 +172,7 @@ func (dry *DryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes n
 			case r.Role == base.RoleLearner:
 				*learners = append(*learners, fmt.Sprintf("%s has a learner on %s: promote or remove it", id, r.Store))
 			case id == j.Spec.Shard && !nodes[r.Store].Alive:
-				out.passing = append(out.passing, fmt.Sprintf(
+				out.transient = append(out.transient, fmt.Sprintf(
 					"%s has a replica on %s, which is down: start it, or move the replica", id, r.Store))
 			}
 		}
@@ -194,7 +194,7 @@ func (dry *DryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (ob
 	case codes.InvalidArgument:
 		return obstacles{}, nil
 	case codes.Aborted:
-		return obstacles{passing: why}, nil
+		return obstacles{transient: why}, nil
 	case codes.FailedPrecondition: // as for the job, the rejection counts only if the shard has not changed meanwhile
 		if now, err := dry.Ops.Status(ctx, s.Shard); err == nil && now.Desc.Epoch == asked.Desc.Epoch {
 			return obstacles{fatal: why}, nil

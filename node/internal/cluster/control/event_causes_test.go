@@ -15,18 +15,18 @@ func TestAnEventOfAShardIsThatOfOneJobOrOfNone(t *testing.T) {
 		{ID: 4, Started: 31_000, Spec: placement.JobSpec{Kind: placement.JobMerge, Shard: 2, Right: 4}},
 	}
 	for _, c := range []struct {
-		e    placement.LifeEvent
+		e    placement.HistoryEvent
 		on   uint64
 		want placement.JobID
 	}{
-		{placement.LifeEvent{UnixMS: 12_000, Kind: placement.LifeSplit, Other: 3}, 2, 1},
-		{placement.LifeEvent{UnixMS: 12_000, Kind: placement.LifeSplitFrom, Other: 2}, 3, 1},
-		{placement.LifeEvent{UnixMS: 9_000, Kind: placement.LifeSplit, Other: 3}, 2, 0},
-		{placement.LifeEvent{UnixMS: 20_500, Kind: placement.LifeReplica}, 2, 2},
-		{placement.LifeEvent{UnixMS: 20_500, Kind: placement.LifeLeader}, 2, 0},
-		{placement.LifeEvent{UnixMS: 30_500, Kind: placement.LifeMergedInto, Other: 2}, 3, 3},
-		{placement.LifeEvent{UnixMS: 31_500, Kind: placement.LifeMerged}, 2, 0}, // of either
-		{placement.LifeEvent{UnixMS: 90_000, Kind: placement.LifeMerged}, 2, 4}, // it runs
+		{placement.HistoryEvent{UnixMS: 12_000, Kind: placement.HistorySplit, Other: 3}, 2, 1},
+		{placement.HistoryEvent{UnixMS: 12_000, Kind: placement.HistorySplitFrom, Other: 2}, 3, 1},
+		{placement.HistoryEvent{UnixMS: 9_000, Kind: placement.HistorySplit, Other: 3}, 2, 0},
+		{placement.HistoryEvent{UnixMS: 20_500, Kind: placement.HistoryReplica}, 2, 2},
+		{placement.HistoryEvent{UnixMS: 20_500, Kind: placement.HistoryLeader}, 2, 0},
+		{placement.HistoryEvent{UnixMS: 30_500, Kind: placement.HistoryMergedInto, Other: 2}, 3, 3},
+		{placement.HistoryEvent{UnixMS: 31_500, Kind: placement.HistoryMerged}, 2, 0}, // of either
+		{placement.HistoryEvent{UnixMS: 90_000, Kind: placement.HistoryMerged}, 2, 4}, // it runs
 	} {
 		got := placement.JobID(0)
 		if j := causeOf(jobs, base.ShardID(c.on), &c.e); j != nil {

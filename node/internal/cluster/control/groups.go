@@ -15,7 +15,7 @@ const walkAtOnce = 4096
 // Groups lets a walk over the View judge shards that are alike only once. Those have the same rule, leader and replicas, and the same
 // reports about them. Copysets keep the groups at a few for each node, however many shards there are.
 type Groups[G any] struct {
-	View  *View
+	View  *DriverView
 	Rules *rules.Set
 	// New makes the group of a shard that is unlike all before it. If it returns nil, the walk stops before that shard.
 	New func(*base.Descriptor, stores.ShardState) *G

@@ -37,7 +37,7 @@ type JobCluster struct {
 	Meta    *cluster.Meta
 	Dir     *placement.Directory
 	Reports *Reports
-	View    *View
+	View    *DriverView
 	Index   *IndexWriter
 	Policy  *PolicyCache
 	// Running lists the jobs of the runner that calls this JobCluster. Only those calls use it.
@@ -88,7 +88,7 @@ func (c *JobCluster) Change(ctx context.Context, id base.ShardID, confVer uint64
 	for i, ch := range changes {
 		out[i] = shard.ReplicaChange{Op: ops[ch.Op], Store: ch.Store, Replica: ch.Replica}
 		if ch.Op == placement.ChangeAddLearner {
-			c.View.Read(func(v *plan.View) { out[i].Repair = v.LacksVoter(id) })
+			c.View.Read(func(v *plan.ClusterView) { out[i].Repair = v.LacksVoter(id) })
 		}
 	}
 	_, err := c.Shards.ChangeReplicas(ctx, id, confVer, out)
@@ -172,7 +172,7 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 			JustStopped: justStopped(st, reported),
 		}
 	}
-	c.View.Read(func(v *plan.View) {
+	c.View.Read(func(v *plan.ClusterView) {
 		for id, n := range out {
 			if s := v.Store(id); s != nil {
 				n.Weight = s.Weight()
@@ -239,7 +239,7 @@ func (c *JobCluster) Merge(ctx context.Context, left, right base.ShardID, note f
 }
 
 func (c *JobCluster) Listing(id base.StoreID) (out []*base.Descriptor) {
-	c.View.Read(func(v *plan.View) {
+	c.View.Read(func(v *plan.ClusterView) {
 		if s := v.Store(id); s != nil {
 			for sh := range s.Shards {
 				if sh.ListedOn(id) != nil && sh.End != "" {
@@ -259,7 +259,7 @@ func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
 		rule := policy.Set.For(d.Start)
 		layout, ok := byRule[rule]
 		if !ok {
-			c.View.Read(func(v *plan.View) { layout = v.Copysets(string(d.Start), string(d.End)) })
+			c.View.Read(func(v *plan.ClusterView) { layout = v.Copysets(string(d.Start), string(d.End)) })
 			byRule[rule] = layout
 		}
 		return layout
@@ -268,14 +268,14 @@ func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
 
 // LeaderRank ranks a node as the leader of a shard, as the planner does.
 func (c *JobCluster) LeaderRank(d *base.Descriptor, id base.StoreID) (rank leadrank.Rank) {
-	c.View.Read(func(v *plan.View) { rank = v.LeaderRank(d, id) })
+	c.View.Read(func(v *plan.ClusterView) { rank = v.LeaderRank(d, id) })
 	return rank
 }
 
 // newPicker returns the planner's picker, which must be used under the lock of the View. It returns nil if this node has
 // never been the meta leader.
 func (c *JobCluster) newPicker() (picker *plan.Picker) {
-	c.View.Read(func(v *plan.View) {
+	c.View.Read(func(v *plan.ClusterView) {
 		policy, now := c.Policy.Cached(), c.Reports.clock.Boot()
 		running := c.View.withUnreported(c.View.operators(c.Running(), now))
 		picker = plan.NewPicker(v, policy.PlanConfig(), now, running)
@@ -295,7 +295,7 @@ func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, nodeStatus
 			n := nodes[id]
 			return n.Unfit()
 		}
-		c.View.Read(func(*plan.View) {
+		c.View.Read(func(*plan.ClusterView) {
 			to, why = from, picker.Waits(d, from)
 			if why == "" {
 				to, why = picker.Pick(d, from, veto)
@@ -308,7 +308,7 @@ func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, nodeStatus
 func (c *JobCluster) Fits() func(d *base.Descriptor, from, to base.StoreID) bool {
 	picker := c.newPicker()
 	return func(d *base.Descriptor, from, to base.StoreID) (fits bool) {
-		c.View.Read(func(*plan.View) { fits = picker != nil && picker.Fits(d, from, to) })
+		c.View.Read(func(*plan.ClusterView) { fits = picker != nil && picker.Fits(d, from, to) })
 		return fits
 	}
 }
@@ -316,7 +316,7 @@ func (c *JobCluster) Fits() func(d *base.Descriptor, from, to base.StoreID) bool
 // Objection checks a change of replicas that a person asks for.
 func (c *JobCluster) Objection(d *base.Descriptor, s placement.JobSpec) (why string) {
 	if picker := c.newPicker(); picker != nil {
-		c.View.Read(func(*plan.View) { why = picker.Objection(d, s.From, s.To, s.Learner) })
+		c.View.Read(func(*plan.ClusterView) { why = picker.Objection(d, s.From, s.To, s.Learner) })
 	}
 	return why
 }

@@ -99,14 +99,14 @@ func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []pla
 
 // MetaRoom returns where the meta shard could have replicas. meta is its descriptor, which cannot come from the reports, because a
 // new meta leader has none yet.
-func (c *View) MetaRoom(meta *base.Descriptor, cfg plan.Config) (room MetaRoom) {
+func (c *DriverView) MetaRoom(meta *base.Descriptor, cfg plan.Config) (room MetaRoom) {
 	for _, r := range meta.Replicas {
 		room.able = append(room.able, r.Store)
 		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
 			room.voters++
 		}
 	}
-	c.Read(func(v *plan.View) {
+	c.Read(func(v *plan.ClusterView) {
 		for _, s := range v.Stores() {
 			if s.Down() {
 				room.down = append(room.down, s.ID)

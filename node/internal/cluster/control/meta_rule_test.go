@@ -79,7 +79,7 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 }
 
 func TestOnlyAReportShowsWhetherANodeCanTakeAMetaReplica(t *testing.T) {
-	v := &View{Latest: stores.NewReports(clock.System())}
+	v := &DriverView{Latest: stores.NewReports(clock.System())}
 	v.setMembers(1, []placement.Node{{ID: 1}, {ID: 2}, {ID: 3}}, jobs.NodeMarks{}, time.Second)
 	v.planner = plan.NewPlanner(time.Second)
 	for id, disk := range map[base.StoreID]plan.Disk{1: plan.DiskOK, 2: plan.DiskLow} { // no round has seen these reports

@@ -70,7 +70,7 @@ func (m *driverMetrics) idle() {
 }
 
 // round updates the metrics after a round. The caller holds the lock of the View.
-func (m *driverMetrics) round(v *plan.View, st *driverState, r *plan.Round) {
+func (m *driverMetrics) round(v *plan.ClusterView, st *driverState, r *plan.Round) {
 	m.driving.Set(1)
 	m.rounds.Inc()
 	m.seconds.Observe(st.took.Seconds())

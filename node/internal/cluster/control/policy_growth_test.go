@@ -9,7 +9,7 @@ import (
 
 func TestTheLimitOnOperatorsGrowsWithTheClusterUnlessItIsSet(t *testing.T) {
 	for _, c := range []struct{ nodes, set, want int }{{3, 0, 64}, {32, 0, 64}, {1000, 0, 2000}, {1000, 64, 64}, {3, 500, 500}} {
-		v := plan.NewView()
+		v := plan.NewClusterView()
 		for i := range c.nodes {
 			v.SetMember(plan.Member{ID: base.StoreID(i + 1)}, 0)
 		}

@@ -12,7 +12,7 @@ import (
 )
 
 func TestTheSplitSizeGrowsOnlyIfNobodyHasChosenOne(t *testing.T) {
-	v := plan.NewView()
+	v := plan.NewClusterView()
 	if _, err := v.Report(&plan.StoreReport{Store: 1, Incarnation: 1, Full: true, DiskBytes: 1 << 40}); err != nil {
 		t.Fatal(err)
 	}

@@ -58,7 +58,7 @@ func NewReports(dir *placement.Directory, c clock.Clock) *Reports {
 // Receiver handles the reports that nodes send to the meta leader. All fields are required.
 type Receiver struct {
 	*Reports
-	View     *View
+	View     *DriverView
 	Index    *IndexWriter
 	Policy   *PolicyCache
 	Marks    *jobs.Marks
@@ -101,7 +101,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 		return &pb.ReportResponse{Versions: versions}, err
 	}
 	report := &stores.Report{
-		Speaks: membership.RangeOf(req.Versions), Accepted: clusterversion.Version(req.Versions.GetAccepted()),
+		Supported: membership.RangeOf(req.Versions), Accepted: clusterversion.Version(req.Versions.GetAccepted()),
 		Node: placement.Node{
 			ID: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Address: req.Address, HTTP: req.HttpAddress,
 			Labels: req.Labels, Version: req.Version,
@@ -255,7 +255,7 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	return nil
 }
 
-func (c *View) setMembers(term uint64, records []placement.Node, marks jobs.NodeMarks, now time.Duration) {
+func (c *DriverView) setMembers(term uint64, records []placement.Node, marks jobs.NodeMarks, now time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if term < c.term {

@@ -122,18 +122,18 @@ func (ro *Roster) checkDead(ctx context.Context, nodes []placement.Node, id base
 			id, st.LastSeen.Round(1e6))
 	}
 	// Nodes that have not reported are asked too, because this node may have become the meta leader only a moment ago.
-	answers := ro.responding(ctx, nodes, func(s base.StoreID) bool {
+	aliveByStore := ro.responding(ctx, nodes, func(s base.StoreID) bool {
 		return s == id || slices.ContainsFunc(listing, func(d *base.Descriptor) bool {
 			_, ok := d.ReplicaOn(s)
 			return ok
 		})
 	})
-	if answers[id] {
+	if aliveByStore[id] {
 		return status.Errorf(codes.FailedPrecondition, "%s is alive and responds: decommission it instead", id)
 	}
-	answers[ro.Peers.Self.Store] = true
+	aliveByStore[ro.Peers.Self.Store] = true
 	return cluster.InParallel(listing, func(d *base.Descriptor) error {
-		if !base.HasQuorum(d, func(s base.StoreID) bool { return answers[s] && ro.canVote(ctx, s, d.Shard) }) {
+		if !base.HasQuorum(d, func(s base.StoreID) bool { return aliveByStore[s] && ro.canVote(ctx, s, d.Shard) }) {
 			return status.Errorf(codes.FailedPrecondition, "as %s sees it, %s has no quorum without %s: bring back one of the replicas that "+
 				"`shardctl shards show %[2]s` lists as silent or faulted. Only if they are permanently lost, see `shardctl unsafe recover-quorum`",
 				ro.Peers.Self.Store, d.Shard, id)

@@ -62,7 +62,7 @@ func findSuccessors(ctx context.Context, peers *cluster.Peers, records []placeme
 // retireReplaced retires the members that have no replicas left, and whose successor has their name. The next call retries a failure.
 func (ro *Roster) retireReplaced(ctx context.Context) {
 	var emptied []plan.Member
-	ro.View.Read(func(v *plan.View) {
+	ro.View.Read(func(v *plan.ClusterView) {
 		for _, s := range v.Stores() {
 			if s.ReplacedBy != 0 && s.Replicas == 0 && s.Commission != plan.Removed {
 				emptied = append(emptied, s.Member)

@@ -25,7 +25,7 @@ type Roster struct {
 	Dir            *placement.Directory
 	Meta           *cluster.Meta
 	Jobs           *jobs.Runner
-	View           *View
+	View           *DriverView
 	Fences         *cluster.Fences
 	Peers          *cluster.Peers
 	Ops            *shardops.Client
@@ -75,9 +75,9 @@ func (ro *Roster) List(ctx context.Context) ([]*pb.NodeInfo, error) {
 				info.Leaders, info.GoHeapBytes = st.Leaders, st.HeapBytes
 			}
 			info.DiskFreeBytes, info.DiskLevel, info.Unhealthy = st.FreeBytes, st.Level, st.Unhealthy
-			if st.Speaks != (clusterversion.Range{}) {
+			if st.Supported != (clusterversion.Range{}) {
 				info.Versions = &pb.Versions{
-					Least: uint32(st.Speaks.Least), Greatest: uint32(st.Speaks.Greatest), Accepted: uint32(st.Accepted),
+					Least: uint32(st.Supported.Least), Greatest: uint32(st.Supported.Greatest), Accepted: uint32(st.Accepted),
 				}
 			}
 		}

@@ -16,9 +16,9 @@ import (
 	"github.com/shardd/shardd/placement/stores"
 )
 
-// View is the planner's picture of the cluster together with the driver's state. It is built from reports and node records,
+// DriverView is the planner's picture of the cluster together with the driver's state. It is built from reports and node records,
 // and is empty unless this node is the meta leader.
-type View struct {
+type DriverView struct {
 	// Latest says which nodes are alive, for statuses and for the planner alike.
 	Latest *stores.Reports
 
@@ -26,8 +26,8 @@ type View struct {
 	// reported is also held, after mu, to change view or the shards and replicas in it. A planning round changes neither.
 	// Descriptor and Shards take only this lock, so that key lookups never wait for a round.
 	reported sync.RWMutex
-	term     uint64     // of the meta shard; a later term starts with an empty picture
-	view     *plan.View // nil until this node first leads the meta shard
+	term     uint64            // of the meta shard; a later term starts with an empty picture
+	view     *plan.ClusterView // nil until this node first leads the meta shard
 	*driverState
 
 	// For Fingerprint.
@@ -36,7 +36,7 @@ type View struct {
 }
 
 // enterLocked starts with an empty picture unless the view already belongs to term.
-func (c *View) enterLocked(term uint64) {
+func (c *DriverView) enterLocked(term uint64) {
 	if c.term == term && c.view != nil {
 		return
 	}
@@ -44,7 +44,7 @@ func (c *View) enterLocked(term uint64) {
 }
 
 // leave drops the picture of a term that has ended, because no report updates it any more.
-func (c *View) leave(term uint64) {
+func (c *DriverView) leave(term uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.term == term {
@@ -52,17 +52,17 @@ func (c *View) leave(term uint64) {
 	}
 }
 
-func (c *View) resetLocked(term uint64) {
+func (c *DriverView) resetLocked(term uint64) {
 	c.reported.Lock()
 	defer c.reported.Unlock()
-	c.term, c.view = term, plan.NewView()
+	c.term, c.view = term, plan.NewClusterView()
 	c.driverState = newDriverState()
 	c.contacts = make(map[base.StoreID]map[base.StoreID]uint64)
 }
 
 // silenceLocked tells the planner's view which nodes are down. A report reaches Latest first and the view under mu, so this never
 // undoes a report.
-func (c *View) silenceLocked() {
+func (c *DriverView) silenceLocked() {
 	for id, st := range c.Latest.Stores() {
 		if !st.Alive {
 			c.view.Silence(id)
@@ -71,7 +71,7 @@ func (c *View) silenceLocked() {
 }
 
 // inTerm calls f with the lock held, unless the view does not belong to term.
-func (c *View) inTerm(term uint64, f func(*driverState)) {
+func (c *DriverView) inTerm(term uint64, f func(*driverState)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.term == term && c.driverState != nil {
@@ -80,7 +80,7 @@ func (c *View) inTerm(term uint64, f func(*driverState)) {
 }
 
 // report applies a report. wantFull means that the sender must send a full report next.
-func (c *View) report(term uint64, r *plan.StoreReport) (wantFull bool, err error) {
+func (c *DriverView) report(term uint64, r *plan.StoreReport) (wantFull bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if term < c.term {
@@ -100,7 +100,7 @@ func (c *View) report(term uint64, r *plan.StoreReport) (wantFull bool, err erro
 }
 
 // countChangeLocked ignores the meta shard, whose load varies even in an idle cluster.
-func (c *View) countChangeLocked(r *plan.StoreReport) {
+func (c *DriverView) countChangeLocked(r *plan.StoreReport) {
 	ofOtherShard := func(replica plan.ReplicaReport) bool { return replica.Shard != base.MetaShard }
 	if r.Full || len(r.Removed) > 0 || slices.ContainsFunc(r.Replicas, ofOtherShard) || !maps.Equal(r.Contacts, c.contacts[r.Store]) {
 		c.changes++
@@ -110,7 +110,7 @@ func (c *View) countChangeLocked(r *plan.StoreReport) {
 
 // Fingerprint sums up the results of Shards and the condition of the nodes, without a walk over the shards.
 // lostWithin is that of transport.Transport.
-func (c *View) Fingerprint(meta *base.Descriptor, lostWithin func(base.StoreID, time.Duration) bool) string {
+func (c *DriverView) Fingerprint(meta *base.Descriptor, lostWithin func(base.StoreID, time.Duration) bool) string {
 	nodes := make(map[base.StoreID]string)
 	for id, s := range c.Latest.Stores() {
 		nodes[id] = fmt.Sprintf("%t %t %d %q %q", s.Alive, lostWithin(id, s.LastSeen), s.Node.Incarnation, s.Level, s.Unhealthy)
@@ -122,7 +122,7 @@ func (c *View) Fingerprint(meta *base.Descriptor, lostWithin func(base.StoreID, 
 }
 
 // shardLocked returns a shard of the view, or nil. The caller must hold one of the two locks.
-func (c *View) shardLocked(id base.ShardID) *plan.Shard {
+func (c *DriverView) shardLocked(id base.ShardID) *plan.Shard {
 	if c.view == nil {
 		return nil
 	}
@@ -130,7 +130,7 @@ func (c *View) shardLocked(id base.ShardID) *plan.Shard {
 }
 
 // Descriptor returns the newest reported descriptor of a shard. It returns false if no node, dead or alive, has a replica.
-func (c *View) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
+func (c *DriverView) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
 	c.reported.RLock()
 	defer c.reported.RUnlock()
 	sh := c.shardLocked(id)
@@ -141,7 +141,7 @@ func (c *View) Descriptor(id base.ShardID) (*base.Descriptor, bool) {
 }
 
 // Shards sums up, for each descriptor, what its live members report about their shard.
-func (c *View) Shards(descs []*base.Descriptor) []stores.ShardState {
+func (c *DriverView) Shards(descs []*base.Descriptor) []stores.ShardState {
 	c.reported.RLock()
 	defer c.reported.RUnlock()
 	alive := c.cachedAlive()
@@ -155,20 +155,20 @@ func (c *View) Shards(descs []*base.Descriptor) []stores.ShardState {
 }
 
 // cachedAlive asks Latest once for each node, and not for each replica, because Latest reads the clock.
-func (c *View) cachedAlive() func(base.StoreID) bool {
-	answers := make(map[base.StoreID]bool)
+func (c *DriverView) cachedAlive() func(base.StoreID) bool {
+	aliveByStore := make(map[base.StoreID]bool)
 	return func(id base.StoreID) bool {
-		answer, asked := answers[id]
+		isAlive, asked := aliveByStore[id]
 		if !asked {
-			answer = c.Latest.Alive(id)
-			answers[id] = answer
+			isAlive = c.Latest.Alive(id)
+			aliveByStore[id] = isAlive
 		}
-		return answer
+		return isAlive
 	}
 }
 
 // shardState sums up the reports of a shard. Groups.appendSignature must cover what it reads.
-func (c *View) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.StoreID) bool) stores.ShardState {
+func (c *DriverView) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.StoreID) bool) stores.ShardState {
 	out := stores.ShardState{PutBytes: sh.Put}
 	var silent, caughtUp uint64
 	for i, r := range d.Replicas {
@@ -200,7 +200,7 @@ func (c *View) shardState(d *base.Descriptor, sh *plan.Shard, alive func(base.St
 
 // Read calls f with the planner's view locked. It does not call f if this node has never been the meta leader. f must not
 // block or keep references into the view.
-func (c *View) Read(f func(*plan.View)) {
+func (c *DriverView) Read(f func(*plan.ClusterView)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.view != nil {
@@ -209,7 +209,7 @@ func (c *View) Read(f func(*plan.View)) {
 }
 
 // DescribeLocked adds the size, the load and the rule of a shard to out. Call it only from a function passed to Read.
-func (c *View) DescribeLocked(out *pb.ShardInfo, now time.Duration) {
+func (c *DriverView) DescribeLocked(out *pb.ShardInfo, now time.Duration) {
 	sh := c.view.Shard(base.ShardID(out.ShardId))
 	if sh == nil {
 		return
@@ -232,8 +232,8 @@ func (c *View) DescribeLocked(out *pb.ShardInfo, now time.Duration) {
 }
 
 // DescribeShards adds the size, the load and the rule to each shard.
-func (c *View) DescribeShards(infos []*pb.ShardInfo, now time.Duration) {
-	c.Read(func(*plan.View) {
+func (c *DriverView) DescribeShards(infos []*pb.ShardInfo, now time.Duration) {
+	c.Read(func(*plan.ClusterView) {
 		for _, info := range infos {
 			c.DescribeLocked(info, now)
 		}
@@ -242,8 +242,8 @@ func (c *View) DescribeShards(infos []*pb.ShardInfo, now time.Duration) {
 
 // DescribeNodes adds the data size to each node, and the load if that is known. For a node that has stopped reporting, it replaces
 // the counts of the last report by what the shards say now.
-func (c *View) DescribeNodes(infos []*pb.NodeInfo) {
-	c.Read(func(v *plan.View) {
+func (c *DriverView) DescribeNodes(infos []*pb.NodeInfo) {
+	c.Read(func(v *plan.ClusterView) {
 		c.silenceLocked() // the caller has just probed the nodes
 		for _, info := range infos {
 			s := v.Store(base.StoreID(info.NodeId))
@@ -272,7 +272,7 @@ func (c *View) DescribeNodes(infos []*pb.NodeInfo) {
 }
 
 // HeatLocked returns the history of the load by key range. Call it only from a function passed to Read.
-func (c *View) HeatLocked() *plan.HotHistory { return &c.heat }
+func (c *DriverView) HeatLocked() *plan.HotHistory { return &c.heat }
 
 // AddLoad adds a shard's load to a sum, and returns that sum.
 func AddLoad(sum *pb.Load, l plan.Load) *pb.Load {

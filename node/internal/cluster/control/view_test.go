@@ -38,7 +38,7 @@ func TestTheFingerprintCoversWhatHealthDependsOn(t *testing.T) {
 		"a broken connection":       {lost: true},
 	} {
 		wall := &skewedClock{Clock: clock.System()}
-		v := &View{Latest: stores.NewReports(wall)}
+		v := &DriverView{Latest: stores.NewReports(wall)}
 		report := func(node stores.Report, shards plan.StoreReport) {
 			node.Node.ID, shards.Store = 1, 1
 			nodeErr := v.Latest.Add(&node)

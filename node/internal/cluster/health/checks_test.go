@@ -54,7 +54,7 @@ func TestTheFindingOfTheLogFailsOnceWritesHaveWaitedForIt(t *testing.T) {
 
 func TestAShardFrozenForTooLongIsAFinding(t *testing.T) {
 	frozen := func(id base.ShardID, d time.Duration, leads bool) shard.FrozenShard {
-		return shard.FrozenShard{Question: shard.MergeQuestion{ID: 1, Left: 7, Right: id}, For: d, Leads: leads}
+		return shard.FrozenShard{Request: shard.MergeOutcomeRequest{ID: 1, Left: 7, Right: id}, For: d, Leads: leads}
 	}
 	list := []shard.FrozenShard{frozen(8, 9*time.Second, true), frozen(9, time.Hour, false)}
 	if c := Merges(list, 10*time.Second); !c.OK {
@@ -72,20 +72,20 @@ func TestTheEndOfACertificateIsSaidInTime(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	const day = 24 * time.Hour
 	for _, c := range []struct {
-		life, age  time.Duration
-		soon, late bool
+		lifetime, age time.Duration
+		soon, late    bool
 	}{
 		{365 * day, 300 * day, false, false}, {365 * day, 336 * day, true, false}, {365 * day, 359 * day, true, true},
 		{day, 12 * time.Hour, false, false}, {day, 18 * time.Hour, true, false}, {day, 23 * time.Hour, true, true},
 	} {
-		f := ca.Issue(pki.Request{Identity: pki.Identity{Node: 3}, TTL: c.life})
+		f := ca.Issue(pki.Request{Identity: pki.Identity{Node: 3}, TTL: c.lifetime})
 		own, err := pki.Load(f, pki.Options{Node: true})
 		if err != nil {
 			t.Fatal(err)
 		}
 		detail, soon, late := CertificateExpiry(own, time.Now().Add(c.age))
 		if soon != c.soon || late != c.late || soon != strings.Contains(detail, "renew it with `shardctl certs node 3 --renew`") {
-			t.Errorf("%s of %s: soon %v, late %v: %s", c.age, c.life, soon, late, detail)
+			t.Errorf("%s of %s: soon %v, late %v: %s", c.age, c.lifetime, soon, late, detail)
 		}
 	}
 }

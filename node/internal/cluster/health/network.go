@@ -46,8 +46,8 @@ func Speed(v fitness.Verdict) Result {
 	switch {
 	case v.Fault != "":
 		return Fail("the node should lead no shards, because %s", v.Fault)
-	case v.Resting != "":
-		return Pass("the node has recovered, and leads again once that has lasted; its last fault: %s", v.Resting)
+	case v.CoolingDown != "":
+		return Pass("the node has recovered, and leads again once that has lasted; its last fault: %s", v.CoolingDown)
 	}
 	return Pass("ok")
 }

@@ -25,13 +25,13 @@ func Merges(shards []shard.FrozenShard, limit time.Duration) Result {
 	if worst == nil {
 		return Pass("ok")
 	}
-	id, more := worst.Question.Right, ""
+	id, more := worst.Request.Right, ""
 	if n > 1 {
 		more = fmt.Sprintf(" (and %d more)", n-1)
 	}
 	return Fail("%s takes no reads or writes: it has been frozen for %s, for a merge into %s%s; "+
 		"`shardctl shards thaw %s` unfreezes it, or explains why it cannot",
-		id, worst.For.Round(time.Second), worst.Question.Left, more, id)
+		id, worst.For.Round(time.Second), worst.Request.Left, more, id)
 }
 
 // NameList counts names, and keeps the first few for a message.

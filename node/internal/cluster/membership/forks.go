@@ -38,7 +38,7 @@ const originBits = math.MaxUint32 << 32
 // runID returns the id under which a process counts the writes of a store.
 func runID(id *engine.Ident, process uint64) uint64 {
 	own := process &^ originBits
-	switch runs := id.TallyOf(id.Store).Lives; {
+	switch runs := id.TallyOf(id.Store).Incarnations; {
 	case len(runs) > 0:
 		return runs[len(runs)-1].ID&originBits | own
 	case id.Incarnation == 1:

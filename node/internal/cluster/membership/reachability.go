@@ -172,7 +172,7 @@ func (rc *Reachability) connect(ctx context.Context) (again bool) {
 		}
 		wg.Go(func() {
 			errs[i] = dialOnce(ctx, rc.cfg.Dial, addr)
-			mute[i] = errs[i] == nil && heard != nil && !heard[s] && rc.answersWithoutBeingHeard(ctx, s, addr)
+			mute[i] = errs[i] == nil && heard != nil && !heard[s] && rc.respondsWithoutBeingHeard(ctx, s, addr)
 		})
 	}
 	wg.Wait()
@@ -218,9 +218,9 @@ func (rc *Reachability) heardPeers() map[base.StoreID]bool {
 	return out
 }
 
-// answersWithoutBeingHeard reports whether a silent peer responds to RPCs but has no connection to this node. A peer that has not
+// respondsWithoutBeingHeard reports whether a silent peer responds to RPCs but has no connection to this node. A peer that has not
 // passed the rollback check is silent on purpose and does not count.
-func (rc *Reachability) answersWithoutBeingHeard(ctx context.Context, s base.StoreID, addr string) bool {
+func (rc *Reachability) respondsWithoutBeingHeard(ctx context.Context, s base.StoreID, addr string) bool {
 	if _, process := rc.cfg.Transport.Pings(s); process != 0 || !rc.cfg.Rollback.isVerified(s) {
 		return false
 	}

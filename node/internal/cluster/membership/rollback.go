@@ -135,7 +135,7 @@ func isFenced(id *engine.Ident, s base.StoreID) bool {
 // toProgress converts the incarnation and write counter of a store to their message.
 func toProgress(incarnation uint64, t engine.Tally) *pb.Memory {
 	out := &pb.Memory{Incarnation: incarnation, Tally: t.Count}
-	for _, l := range t.Lives {
+	for _, l := range t.Incarnations {
 		out.Lives = append(out.Lives, &pb.Life{Id: l.ID, From: l.From})
 	}
 	return out
@@ -165,7 +165,7 @@ func behind(own, remembered *pb.Memory) bool {
 	tally := func(m *pb.Memory) *engine.Tally {
 		t := &engine.Tally{Count: m.GetTally()}
 		for _, l := range m.GetLives() {
-			t.Lives = append(t.Lives, engine.Life{ID: l.Id, From: l.From})
+			t.Incarnations = append(t.Incarnations, engine.Incarnation{ID: l.Id, From: l.From})
 		}
 		return t
 	}

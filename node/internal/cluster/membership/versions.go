@@ -194,7 +194,7 @@ func (u *Upgrader) CheckReport(ctx context.Context, req *pb.ReportRequest) (out 
 		return nil, false, cluster.DirectoryStatus(err)
 	}
 	out = &pb.Versions{Cluster: uint32(v.Active), Accepted: uint32(v.Accepted)}
-	return out, !RangeOf(req.Versions).Speaks(v.Active), nil
+	return out, !RangeOf(req.Versions).Supports(v.Active), nil
 }
 
 // support sums up the reports of all nodes.
@@ -219,7 +219,7 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (support, error) {
 	latest := u.cfg.Local.Supported.Greatest
 	for _, st := range stores {
 		if st.Alive {
-			latest = max(latest, st.Speaks.Greatest)
+			latest = max(latest, st.Supported.Greatest)
 		}
 	}
 	all := support{next: latest, accepted: latest}
@@ -235,9 +235,9 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (support, error) {
 				n.Address))
 			continue
 		}
-		if g := st.Speaks.Greatest; g < latest {
+		if g := st.Supported.Greatest; g < latest {
 			older = append(older, fmt.Sprintf("%s (%s) supports only cluster version %s: start the newer release on that node", n.ID,
-				n.Address, st.Speaks))
+				n.Address, st.Supported))
 			all.next = min(all.next, g)
 		}
 		all.accepted = min(all.accepted, st.Accepted)

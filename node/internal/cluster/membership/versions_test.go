@@ -52,7 +52,7 @@ func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 		Marks: new(jobs.Marks), Reports: reports, Clock: wall,
 	})
 	for _, confirmed := range []bool{false, true} {
-		testutil.Must(t, reports.Add(&stores.Report{Node: placement.Node{ID: 1}, Speaks: supported}))
+		testutil.Must(t, reports.Add(&stores.Report{Node: placement.Node{ID: 1}, Supported: supported}))
 		wall.by += time.Second
 		begins := false
 		u.Advance(t.Context(), 1, func() bool { begins = true; return false })

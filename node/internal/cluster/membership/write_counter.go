@@ -64,10 +64,10 @@ func (r *RollbackDetector) acceptedByHalf(peers []base.StoreID) bool {
 // raised the counter.
 func (r *RollbackDetector) Counter() (count, run uint64) {
 	t := r.counter.Load()
-	if t == nil || len(t.Lives) == 0 {
+	if t == nil || len(t.Incarnations) == 0 {
 		return 0, 0
 	}
-	return t.Count, t.Lives[len(t.Lives)-1].ID
+	return t.Count, t.Incarnations[len(t.Incarnations)-1].ID
 }
 
 // NotePeerCounter keeps the write counter from a ping of a peer.
@@ -76,7 +76,7 @@ func (r *RollbackDetector) NotePeerCounter(s base.StoreID, count, run uint64) {
 	defer r.mu.Unlock()
 	if count > r.mu.counters[s].Count {
 		r.counters.WithLabelValues(s.String()).Set(float64(count))
-		r.mu.counters[s] = engine.Tally{Store: s, Count: count, Lives: []engine.Life{{ID: run}}}
+		r.mu.counters[s] = engine.Tally{Store: s, Count: count, Incarnations: []engine.Incarnation{{ID: run}}}
 	}
 }
 

@@ -86,7 +86,7 @@ func (r *Recoverer) setProblems(problems []string) {
 func (r *Recoverer) begin(rec *engine.Recovery, shards []*pb.RecoverShard) {
 	r.mu.Lock()
 	r.mu.rec, r.mu.shards, r.mu.problems, r.mu.cancel = rec, shards, nil, false
-	r.mu.events = make(map[base.ShardID][]placement.LifeEvent)
+	r.mu.events = make(map[base.ShardID][]placement.HistoryEvent)
 	r.mu.Unlock()
 	ctxutil.Poke(r.wake)
 }
@@ -322,8 +322,8 @@ func (r *Recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *
 
 // noteEvent queues an entry for the event history of a shard.
 func (r *Recoverer) noteEvent(id base.ShardID, at base.StoreID, s *recoveryplan.Shard) {
-	e := placement.LifeEvent{
-		UnixMS: uint64(r.cfg.Clock.Wall().UnixMilli()), Kind: placement.LifeRecovered, Detail: fmt.Sprintf("at %s: %s", at, s.Loss),
+	e := placement.HistoryEvent{
+		UnixMS: uint64(r.cfg.Clock.Wall().UnixMilli()), Kind: placement.HistoryRecovered, Detail: fmt.Sprintf("at %s: %s", at, s.Loss),
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -345,7 +345,7 @@ func (r *Recoverer) writeEvents(ctx context.Context) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.mu.events = make(map[base.ShardID][]placement.LifeEvent)
+	r.mu.events = make(map[base.ShardID][]placement.HistoryEvent)
 }
 
 // recreatedMeta returns the contents of a new meta shard if no replica of the old one is left.

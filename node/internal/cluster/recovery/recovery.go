@@ -88,7 +88,7 @@ type Recoverer struct {
 		shards   []*pb.RecoverShard // the shards of all rounds so far, ordered by start key
 		problems []string           // of the last round
 		cancel   bool
-		events   map[base.ShardID][]placement.LifeEvent // for the shards' event histories; not written yet
+		events   map[base.ShardID][]placement.HistoryEvent // for the shards' event histories; not written yet
 	}
 }
 

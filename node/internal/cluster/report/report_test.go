@@ -72,7 +72,7 @@ func TestTheDigestMatchesTheReport(t *testing.T) {
 		})
 	}
 	r.Digest = digest.Sum()
-	v := plan.NewView()
+	v := plan.NewClusterView()
 	if lost, err := v.Report(r); lost || err != nil || v.Mismatches != 0 {
 		t.Errorf("a whole report: lost %v, %v, %d mismatches", lost, err, v.Mismatches)
 	}
@@ -267,7 +267,7 @@ func newTeller(shards int) (s *toldStore, r *delta, report func(answered bool) *
 	}
 }
 
-func TestAReportWithoutAnAnswerIsSentAgain(t *testing.T) {
+func TestAReportWithoutAResponseIsSentAgain(t *testing.T) {
 	s, _, report := newTeller(2)
 	report(true)
 	if req := report(true); req.Full || len(req.Replicas) != 0 {

@@ -299,7 +299,7 @@ func (s *spanSummer) add(it *engine.Iter) uint64 {
 
 // addRecords adds the shard's sessions and locks as a final span without rows. A shard that never had a session or a lock
 // gets no such span.
-func (s *spanSummer) addRecords(view *engine.View) error {
+func (s *spanSummer) addRecords(view *engine.ShardView) error {
 	a := view.Applied().Atomic
 	if a == (engine.Atomic{}) {
 		return nil

@@ -88,7 +88,7 @@ func (mg *Merger) Merge(ctx context.Context, left, right base.ShardID, note func
 	if err := apply.Mergeable(l.Desc, r.Desc); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
-	q := shard.MergeQuestion{ID: id, Left: left, Epoch: l.Desc.Epoch, Right: right, Start: string(r.Desc.Start)}
+	q := shard.MergeOutcomeRequest{ID: id, Left: left, Epoch: l.Desc.Epoch, Right: right, Start: string(r.Desc.Start)}
 	a := &mergeAttempt{shards: mg.Shards, q: q, note: note, confirmTimeout: confirmTicks * mg.Tick}
 	return a.run(ctx, r.Desc)
 }
@@ -96,7 +96,7 @@ func (mg *Merger) Merge(ctx context.Context, left, right base.ShardID, note func
 // mergeAttempt runs the phases of one attempt that follow the look phase.
 type mergeAttempt struct {
 	shards         *Client
-	q              shard.MergeQuestion
+	q              shard.MergeOutcomeRequest
 	note           func(phase string)
 	confirmTimeout time.Duration
 }

@@ -27,7 +27,7 @@ import (
 //     and never will.
 
 // AskMerge implements shard.MergeAsker. The store has at most one call in flight for each frozen shard that it leads.
-func (mg *Merger) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.MergeOutcome)) {
+func (mg *Merger) AskMerge(q shard.MergeOutcomeRequest, abort bool, done func(shard.MergeOutcome)) {
 	mg.Background.Add(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 		defer cancel()
@@ -42,7 +42,7 @@ func (mg *Merger) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.Me
 
 // Resolve finds out the outcome of a merge. If abort is set, it aborts a merge that is still undecided. An error explains
 // why the outcome is unknown.
-func (mg *Merger) Resolve(ctx context.Context, q shard.MergeQuestion, abort bool) (out shard.MergeOutcome, err error) {
+func (mg *Merger) Resolve(ctx context.Context, q shard.MergeOutcomeRequest, abort bool) (out shard.MergeOutcome, err error) {
 	// The index may still list a left shard that is gone. Keep half of the timeout for the other sources.
 	first, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout/2)
 	if abort {
@@ -77,7 +77,7 @@ func (mg *Merger) Resolve(ctx context.Context, q shard.MergeQuestion, abort bool
 }
 
 // mergeDecision asks the leader of shard id for the outcome of a merge. That shard is the left shard or its successor.
-func (c *Client) mergeDecision(ctx context.Context, q shard.MergeQuestion, id base.ShardID) (
+func (c *Client) mergeDecision(ctx context.Context, q shard.MergeOutcomeRequest, id base.ShardID) (
 	out shard.MergeOutcome, err error) {
 	req := &pb.MergeDecisionRequest{
 		ClusterId: c.clusterID(), ShardId: uint64(q.Left), MergeId: q.ID, ConfVer: q.Epoch.ConfVer, Version: q.Epoch.Version,
@@ -98,7 +98,7 @@ func (c *Client) mergeDecision(ctx context.Context, q shard.MergeQuestion, id ba
 func (s *Server) MergeDecision(ctx context.Context, req *pb.MergeDecisionRequest) (
 	*pb.MergeDecisionResponse, error) {
 	left := base.ShardID(req.ShardId)
-	out, err := s.store.MergeDecision(shard.MergeQuestion{
+	out, err := s.store.MergeDecision(shard.MergeOutcomeRequest{
 		ID: req.MergeId, Left: left, Epoch: base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 		Right: base.ShardID(req.RightShardId), Start: string(req.RightStart),
 	})
@@ -116,7 +116,7 @@ func (s *Server) MergeDecision(ctx context.Context, req *pb.MergeDecisionRequest
 }
 
 // abortMerge proposes an abort to the left shard, and returns the outcome that its Raft log has decided.
-func (c *Client) abortMerge(ctx context.Context, q shard.MergeQuestion) (out shard.MergeOutcome, err error) {
+func (c *Client) abortMerge(ctx context.Context, q shard.MergeOutcomeRequest) (out shard.MergeOutcome, err error) {
 	req := &pb.AbortMergeRequest{
 		ClusterId: c.clusterID(), ShardId: uint64(q.Left), MergeId: q.ID, ConfVer: q.Epoch.ConfVer, Version: q.Epoch.Version,
 		RightShardId: uint64(q.Right), RightStart: []byte(q.Start),
@@ -130,7 +130,7 @@ func (c *Client) abortMerge(ctx context.Context, q shard.MergeQuestion) (out sha
 
 // AbortMerge implements InternalService.
 func (s *Server) AbortMerge(ctx context.Context, req *pb.AbortMergeRequest) (*pb.AbortMergeResponse, error) {
-	q := shard.MergeQuestion{
+	q := shard.MergeOutcomeRequest{
 		ID: req.MergeId, Left: base.ShardID(req.ShardId), Epoch: base.Epoch{ConfVer: req.ConfVer, Version: req.Version},
 		Right: base.ShardID(req.RightShardId), Start: string(req.RightStart),
 	}
@@ -156,7 +156,7 @@ func outcomeOf(word string) shard.MergeOutcome {
 }
 
 // leftNeighbour returns the indexed descriptor of the shard that owns the keys just below the frozen shard.
-func (mg *Merger) leftNeighbour(ctx context.Context, q shard.MergeQuestion) (*base.Descriptor, error) {
+func (mg *Merger) leftNeighbour(ctx context.Context, q shard.MergeOutcomeRequest) (*base.Descriptor, error) {
 	shards, err := mg.Dir.Lookup(ctx, []byte(q.Start), 1, true)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
@@ -208,7 +208,7 @@ func (mg *Merger) EndFreeze(ctx context.Context, req *pb.EndFreezeRequest) (*pb.
 		return &pb.EndFreezeResponse{}, nil
 	}
 	f := st.Freeze
-	q := shard.MergeQuestion{ID: f.ID, Left: f.Into, Epoch: f.IntoEpoch, Right: id, Start: string(st.Desc.Start)}
+	q := shard.MergeOutcomeRequest{ID: f.ID, Left: f.Into, Epoch: f.IntoEpoch, Right: id, Start: string(st.Desc.Start)}
 	switch out, err := mg.Resolve(ctx, q, true); {
 	case err != nil:
 		return nil, status.Errorf(codes.FailedPrecondition,

@@ -60,11 +60,11 @@ func (or *Orphans) removeFaultedVoter(ctx context.Context, o shard.Orphan) {
 	}
 	or.Logger.Warn("the replica is now the only voter, because the other voter is faulted; no acknowledged write is lost",
 		"replica", name, "faulted", other.Store.String(), "reason", resp.Status.Faulted)
-	line := placement.LifeEvent{
-		UnixMS: uint64(or.Peers.Clock.Wall().UnixMilli()), Kind: placement.LifeRecovered,
+	line := placement.HistoryEvent{
+		UnixMS: uint64(or.Peers.Clock.Wall().UnixMilli()), Kind: placement.HistoryRecovered,
 		Detail: fmt.Sprintf("%s became the only voter because the other voter was faulted; nothing is lost", or.Peers.Self.Store),
 	}
-	if err := or.Dir.AddRecovered(ctx, map[base.ShardID][]placement.LifeEvent{o.Shard: {line}}); err != nil {
+	if err := or.Dir.AddRecovered(ctx, map[base.ShardID][]placement.HistoryEvent{o.Shard: {line}}); err != nil {
 		or.Logger.Debug("cannot record the event in the shard's history", "shard", o.Shard.String(), "err", err)
 	}
 }

@@ -26,7 +26,7 @@ import (
 
 const (
 	// resultPart is the size of the parts of a large response, and so about what a small result waits behind, beyond the network's buffers.
-	resultPart = answerFrame / 2
+	resultPart = responseFrame / 2
 	// maxWaitingMessage is the size up to which a request message may wait for room. Package intake does not count smaller ones either.
 	maxWaitingMessage = 256 << 10
 	// maxMetadata bounds a token or a trace context, which no quota counts.
@@ -42,7 +42,7 @@ const (
 // bounds how many are open, and interleaves their responses.
 //
 // A call is open from its start until the writer has taken the last part of its result. What a client can make the node hold by
-// not reading is bounded in two steps. Large responses to reads count against the answerBudget, as those of unary calls do. All
+// not reading is bounded in two steps. Large responses to reads count against the responseBudget, as those of unary calls do. All
 // other results count as the stream's backlog. While that exceeds a message, the reader starts no calls, so that flow control
 // stops the client, and the reads that are already running charge even small responses to the budget.
 //
@@ -80,7 +80,7 @@ type streamCall struct {
 	// The call's worker sets these before finish. Afterwards callStream.mu guards them.
 	result  pb.CallResult // its Response is what is left to send
 	backlog int64
-	release func() // frees the response in the answerBudget; nil if it does not count there
+	release func() // frees the response in the responseBudget; nil if it does not count there
 }
 
 type callStreamKey struct{}
@@ -88,7 +88,7 @@ type callStreamKey struct{}
 // isBacklogged reports whether a call belongs to a stream whose client is behind with reading.
 func isBacklogged(ctx context.Context) bool {
 	st, ok := ctx.Value(callStreamKey{}).(*callStream)
-	return ok && st.backlog.Load() > answerFrame
+	return ok && st.backlog.Load() > responseFrame
 }
 
 func newCallStream(ctx context.Context, c *CallService, m *Member, s pb.CallService_CallsServer) *callStream {
@@ -199,7 +199,7 @@ func (st *callStream) beginAll(req *pb.CallsRequest, arrived time.Time) (refused
 func (st *callStream) hasRoom() bool {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	return len(st.mu.open) < st.cfg.MaxCalls && st.backlog.Load() <= answerFrame
+	return len(st.mu.open) < st.cfg.MaxCalls && st.backlog.Load() <= responseFrame
 }
 
 func (st *callStream) awaitRoom() error {
@@ -395,7 +395,7 @@ func (st *callStream) takeResults(resp *pb.CallsResponse) (describe bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	size, n := 0, 0
-	for ; n < len(st.mu.small) && size < answerFrame; n++ {
+	for ; n < len(st.mu.small) && size < responseFrame; n++ {
 		size += st.mu.small[n].size()
 	}
 	resp.Results = make([]*pb.CallResult, n, n+1)
@@ -403,7 +403,7 @@ func (st *callStream) takeResults(resp *pb.CallsResponse) (describe bool) {
 		resp.Results[i] = st.closeLocked(c)
 	}
 	st.mu.small = slices.Delete(st.mu.small, 0, n)
-	for first := true; len(st.mu.large) > 0 && (first || size < answerFrame); first = false {
+	for first := true; len(st.mu.large) > 0 && (first || size < responseFrame); first = false {
 		resp.Results = append(resp.Results, st.takePartLocked())
 		size += resultPart
 	}

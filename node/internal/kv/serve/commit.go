@@ -105,26 +105,26 @@ func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Comm
 	if err != nil {
 		return nil, err
 	}
-	a, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
+	res, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
 	switch {
 	case err != nil:
 		return nil, err
-	case a.Code == wire.ConditionFailed:
-		return nil, commitFailed(reads, &a)
+	case res.Code == wire.ConditionFailed:
+		return nil, commitFailed(reads, &res)
 	case len(req.Steps) > 0:
-		resp.Version, resp.StampedKeys = a.Arg, wire.StampedKeys(steps, a.Arg)
+		resp.Version, resp.StampedKeys = res.Arg, wire.StampedKeys(steps, res.Arg)
 	}
 	return resp, nil
 }
 
 // commitFailed tells a read that is no longer true from a check of the caller's, which another run would not mend.
-func commitFailed(reads router.ReadSet, a *wire.Answer) error {
-	f := wire.FailureOf(a.Payload)
+func commitFailed(reads router.ReadSet, resp *wire.Response) error {
+	f := wire.FailureOf(resp.Payload)
 	i := int(f.Step)
 	switch {
 	case i >= len(reads):
 		f.Step -= uint32(len(reads))
-		return stepFailed(f, a.Arg)
+		return stepFailed(f, resp.Arg)
 	case reads[i].End == nil:
 		return aborted(fmt.Sprintf("key %.64q", reads[i].Key[1:]))
 	}
@@ -142,7 +142,7 @@ func confirm(ctx context.Context, r *router.Router, reads router.ReadSet, n int)
 	defer cancel()
 	var refused error
 	same, err := r.Unchanged(ctx, reads, max(n, 1), func() error {
-		refused = heldAnswerOf(ctx).resultArrived(ctx)
+		refused = heldResponseOf(ctx).resultArrived(ctx)
 		return refused
 	})
 	switch {

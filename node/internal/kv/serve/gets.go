@@ -17,12 +17,12 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 	sampleDue := now >= st.nextGetSample
 	for i := range in.ops {
 		p := &in.ops[i]
-		if p.refused != "" || p.op.Code != wire.OpGet || p.fenced {
+		if p.refused != "" || p.op.Code != wire.OpGet || p.guarded {
 			left++
 			continue
 		}
 		if buf == nil {
-			buf = st.rowBuffer(2 * answerFrame) // the last answer may reach over the cut
+			buf = st.rowBuffer(2 * responseFrame) // the last answer may reach over the cut
 		}
 		at, timed := len(buf), sampleDue
 		if timed {
@@ -39,7 +39,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 			sample.arrived, sample.ended = now, st.clock.Boot()
 			st.nextGetSample = now + traceInterval
 		}
-		if len(buf) >= answerFrame {
+		if len(buf) >= responseFrame {
 			if err := st.send(buf); err != nil {
 				return left, err
 			}
@@ -82,15 +82,15 @@ func (st *opStream) noteRow(bytes int) {
 // shown has the guard look at an answer that the store has encoded itself, from at on: if the shard has changed since the
 // client looked it up, the answer has the descriptors of others.
 func (st *opStream) shown(buf []byte, at int) []byte {
-	if st.guard == nil || len(buf)-at < wire.AnswerHeaderSize || wire.CodeOf(buf[at:]) != wire.EpochMismatch {
+	if st.authorizer == nil || len(buf)-at < wire.ResponseHeaderSize || wire.CodeOf(buf[at:]) != wire.EpochMismatch {
 		return buf
 	}
-	var a wire.Answer
-	if _, err := wire.DecodeAnswer(buf[at:], &a); err != nil {
+	var resp wire.Response
+	if _, err := wire.DecodeResponse(buf[at:], &resp); err != nil {
 		return buf[:at] // the store encodes no such answer
 	}
-	st.guard.Answered(&a)
-	return a.Append(buf[:at])
+	st.authorizer.Redact(&resp)
+	return resp.Append(buf[:at])
 }
 
 // Gets that wait for the disk. A stream runs its Gets itself, one after the other, which is the cheapest way while rows are
@@ -104,7 +104,7 @@ const (
 	// streamGetters bounds the Gets of one stream that run at the same time.
 	streamGetters = 16
 	// unsentGets is how many bytes of their answers may wait for the answer loop before no further Get starts.
-	unsentGets = 4 * answerFrame
+	unsentGets = 4 * responseFrame
 	// getBuffer is the first size of a buffer for the answer to one Get, in bytes.
 	getBuffer = 4 << 10
 )
@@ -140,7 +140,7 @@ type getQueue struct {
 
 // queueGetLocked takes a Get that may run now, unless the answer loop is to run it.
 func (st *opStream) queueGetLocked(f *finished) bool {
-	if f.encoded != nil || f.answer.Code != wire.OK || !st.srv.gets.cold.Load() || st.mu.dead || st.mu.slots[f.slot].op.Code != wire.OpGet {
+	if f.encoded != nil || f.response.Code != wire.OK || !st.srv.gets.cold.Load() || st.mu.dead || st.mu.slots[f.slot].op.Code != wire.OpGet {
 		return false
 	}
 	st.mu.gets.waiting = append(st.mu.gets.waiting, f.slot)
@@ -170,7 +170,7 @@ func (st *opStream) runGets() {
 		st.mu.Unlock()
 		buf, took := st.runGet(&op, until)
 		st.mu.Lock()
-		if q.unsent += cap(buf); len(buf) >= answerFrame && !st.mu.dead {
+		if q.unsent += cap(buf); len(buf) >= responseFrame && !st.mu.dead {
 			q.large++
 			srv.pages.Add(1)
 		}
@@ -183,12 +183,12 @@ func (st *opStream) runGets() {
 }
 
 // runGet returns the whole answer. A Get that nobody waits for any more leaves the disk to the others.
-func (st *opStream) runGet(op *wire.Op, until time.Duration) (answer []byte, took time.Duration) {
+func (st *opStream) runGet(op *wire.Op, until time.Duration) (response []byte, took time.Duration) {
 	srv, buf := st.srv, st.rowBuffer(getBuffer)
 	from := srv.cfg.Clock.Boot()
 	if from >= until {
-		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the get timed out waiting for the disk")}
-		return a.Append(buf), 0
+		resp := wire.Response{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the get timed out waiting for the disk")}
+		return resp.Append(buf), 0
 	}
 	buf = st.readInto(op, buf)
 	took = srv.cfg.Clock.Boot() - from

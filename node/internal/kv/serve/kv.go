@@ -68,22 +68,22 @@ func rangeToDelete(start, end []byte, unbounded bool) (lo, hi []byte, err error)
 }
 
 // do runs one operation. id is the request id of a write, or empty.
-func (k *kvService) do(ctx context.Context, id string, op wire.Op) (wire.Answer, error) {
+func (k *kvService) do(ctx context.Context, id string, op wire.Op) (wire.Response, error) {
 	m, err := k.s.cfg.Member()
 	if err != nil {
-		return wire.Answer{}, err
+		return wire.Response{}, err
 	}
-	a, err := k.run(ctx, m, id, op)
+	resp, err := k.run(ctx, m, id, op)
 	if err != nil {
-		return a, err
+		return resp, err
 	}
-	if a.Code == wire.ConditionFailed {
+	if resp.Code == wire.ConditionFailed {
 		if op.Code == wire.OpBatch {
-			return a, batchFailed(ctx, m.Router, &op, &a)
+			return resp, batchFailed(ctx, m.Router, &op, &resp)
 		}
-		return a, rpc.ConditionFailed(0, a.Arg, describeVersion(a.Arg))
+		return resp, rpc.ConditionFailed(0, resp.Arg, describeVersion(resp.Arg))
 	}
-	return a, nil
+	return resp, nil
 }
 
 // readMode translates the options of a read; nil is none.
@@ -109,39 +109,39 @@ func (k *kvService) Get(ctx context.Context, req *pb.GetRequest) (*pb.GetRespons
 	if err != nil {
 		return nil, err
 	}
-	a, stamps, err := k.get(ctx, key, mode, req.Read)
+	res, timestamps, err := k.get(ctx, key, mode, req.Read)
 	if err == nil {
-		err = heldAnswerOf(ctx).resultArrived(ctx)
+		err = heldResponseOf(ctx).resultArrived(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if a.Code == wire.NotFound && !req.Read.GetTrack() {
+	if res.Code == wire.NotFound && !req.Read.GetTrack() {
 		return nil, notDone(codes.NotFound, "no key %.64q", req.Key)
 	}
-	expires := cutExpiry(&a, mode.Expiry)
-	resp := &pb.GetResponse{Value: a.Payload, Version: a.Arg, ExpiresUnixMs: expires}
+	expires := cutExpiry(&res, mode.Expiry)
+	resp := &pb.GetResponse{Value: res.Payload, Version: res.Arg, ExpiresUnixMs: expires}
 	if req.Read.GetTrack() {
-		resp.ReadToken = encodeToken(readToken, router.ReadSet{{Key: key, Version: a.Arg, Stamps: stamps}})
+		resp.ReadToken = encodeToken(readToken, router.ReadSet{{Key: key, Version: res.Arg, Timestamps: timestamps}})
 	}
 	return resp, nil
 }
 
 // get reads a routing key. The stamps are valid if the options have track.
-func (k *kvService) get(ctx context.Context, key []byte, mode router.ReadMode, o *pb.ReadOptions) (a wire.Answer, s wire.Stamps, _ error) {
+func (k *kvService) get(ctx context.Context, key []byte, mode router.ReadMode, o *pb.ReadOptions) (resp wire.Response, s wire.Timestamps, _ error) {
 	if len(o.GetStateToken()) == 0 && !o.GetTrack() {
 		op := wire.Op{Code: wire.OpGet, Key: key}
 		mode.Set(&op)
-		a, err := k.do(ctx, "", op)
-		return a, s, err
+		resp, err := k.do(ctx, "", op)
+		return resp, s, err
 	}
 	m, err := k.s.cfg.Member()
 	if err != nil {
-		return a, s, err
+		return resp, s, err
 	}
 	state, err := k.stateOf(ctx, m, o, wire.Span{Start: key, End: wire.ShortBound(wire.SpanOf(key).End)})
 	if err != nil {
-		return a, s, err
+		return resp, s, err
 	}
 	var at *router.State
 	if state.Version != 0 {
@@ -149,9 +149,9 @@ func (k *kvService) get(ctx context.Context, key []byte, mode router.ReadMode, o
 	}
 	got := m.Router.GetOneState(ctx, [][]byte{key}, mode, at)
 	if got.Errs[0] != nil {
-		return a, s, statusOf(got.Errs[0])
+		return resp, s, statusOf(got.Errs[0])
 	}
-	return got.Answers[0], got.Stamps[0], nil
+	return got.Responses[0], got.Timestamps[0], nil
 }
 
 // Put implements KVService.
@@ -164,11 +164,11 @@ func (k *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutRespons
 	if req.IfVersion != nil {
 		op.Flags, op.Arg = wire.FlagIfVersion, *req.IfVersion
 	}
-	a, err := k.do(ctx, req.RequestId, op)
+	resp, err := k.do(ctx, req.RequestId, op)
 	if err != nil {
 		return nil, err
 	}
-	return &pb.PutResponse{Version: a.Arg}, nil
+	return &pb.PutResponse{Version: resp.Arg}, nil
 }
 
 // Delete implements KVService.
@@ -181,11 +181,11 @@ func (k *kvService) Delete(ctx context.Context, req *pb.DeleteRequest) (*pb.Dele
 	if req.IfVersion != nil {
 		op.Flags, op.Arg = wire.FlagIfVersion, *req.IfVersion
 	}
-	a, err := k.do(ctx, req.RequestId, op)
+	resp, err := k.do(ctx, req.RequestId, op)
 	if err != nil {
 		return nil, err
 	}
-	return &pb.DeleteResponse{Version: a.Arg}, nil
+	return &pb.DeleteResponse{Version: resp.Arg}, nil
 }
 
 // DeleteRange implements KVService.
@@ -201,11 +201,11 @@ func (k *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	if req.RequestId != "" {
 		// A repeat may find other shards than the first attempt did. As one batch, the deletion has one result wherever they end.
 		step := wire.Sub{Code: wire.OpDeleteRange, Key: lo, Value: hi}
-		a, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Value: step.Append(nil)})
+		resp, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Value: step.Append(nil)})
 		if err != nil {
 			return nil, err
 		}
-		return &pb.DeleteRangeResponse{Shards: uint32(wire.ParticipantsOf(a.Payload))}, nil
+		return &pb.DeleteRangeResponse{Shards: uint32(wire.ParticipantsOf(resp.Payload))}, nil
 	}
 	shards, err := m.Router.DeleteRange(ctx, lo, hi)
 	if err != nil {
@@ -227,11 +227,11 @@ func (k *kvService) Batch(ctx context.Context, req *pb.BatchRequest) (*pb.BatchR
 	if req.ReturnValue {
 		op.Flags = wire.FlagReturnValue
 	}
-	a, err := k.do(ctx, req.RequestId, op)
+	resp, err := k.do(ctx, req.RequestId, op)
 	if err != nil {
 		return nil, err
 	}
-	return &pb.BatchResponse{Version: a.Arg, Number: wire.NumberOf(a.Payload), StampedKeys: wire.StampedKeys(steps, a.Arg)}, nil
+	return &pb.BatchResponse{Version: resp.Arg, Number: wire.NumberOf(resp.Payload), StampedKeys: wire.StampedKeys(steps, resp.Arg)}, nil
 }
 
 // appendSteps validates steps and encodes them behind those in buf.
@@ -356,7 +356,7 @@ func collectRows(ctx context.Context, rows iter.Seq2[wire.Row, error], o router.
 			return nil, statusOf(err)
 		}
 		if len(resp.Rows) == 0 {
-			if err := heldAnswerOf(ctx).resultArrived(ctx); err != nil {
+			if err := heldResponseOf(ctx).resultArrived(ctx); err != nil {
 				return nil, err
 			}
 		}

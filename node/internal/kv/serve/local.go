@@ -44,7 +44,7 @@ func (l *Sender) SetCoordinator(c Coordinator) { l.batches = c }
 func (l *Sender) Wait() { l.reads.running.Wait() }
 
 // Send implements router.Sender.
-func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	if isClientGet(op) {
 		l.Scans.NoteGet()
 	}
@@ -52,8 +52,8 @@ func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 }
 
 func (l *Sender) dispatch(ctx context.Context, to base.StoreID, op *wire.Op, done doneFunc) {
-	if f := fenceOf(ctx, op); f != nil {
-		l.sendFenced(ctx, f, to, op, done)
+	if f := rowGuardOf(ctx, op); f != nil {
+		l.sendGuarded(ctx, f, to, op, done)
 		return
 	}
 	l.send(ctx, to, op, done)
@@ -78,11 +78,11 @@ func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done do
 }
 
 // SendMany implements router.ManySender.
-func (l *Sender) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Answer, error)) {
+func (l *Sender) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Response, error)) {
 	if slices.ContainsFunc(ops, isClientGet) {
 		l.Scans.NoteGet()
 	}
-	if to != l.self && !slices.ContainsFunc(ops, func(op *wire.Op) bool { return fenceOf(ctx, op) != nil }) {
+	if to != l.self && !slices.ContainsFunc(ops, func(op *wire.Op) bool { return rowGuardOf(ctx, op) != nil }) {
 		l.mux.SendMany(ctx, to, ops, dones)
 		return
 	}
@@ -119,9 +119,9 @@ func (l *Sender) newRead(op *wire.Op, deadline time.Duration, done doneFunc) *lo
 }
 
 // Complete implements shard.Waiter.
-func (r *localRead) Complete(_ uint64, a wire.Answer) {
-	if a.Code != wire.OK {
-		r.done(a, nil)
+func (r *localRead) Complete(_ uint64, resp wire.Response) {
+	if resp.Code != wire.OK {
+		r.done(resp, nil)
 		return
 	}
 	if r.page == nil {
@@ -153,11 +153,11 @@ func (r *localRead) run() {
 
 // respond ends the read with an encoded response, or has it run again once a lock or an expired row is gone. It does not block.
 func (r *localRead) respond(buf []byte) {
-	var out wire.Answer
-	if _, err := wire.DecodeAnswer(buf, &out); err != nil {
-		out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
+	var out wire.Response
+	if _, err := wire.DecodeResponse(buf, &out); err != nil {
+		out = wire.Response{Code: wire.Failed, Payload: []byte(err.Error())}
 	}
-	if grown := r.op.Code == wire.OpGet && len(buf) >= answerFrame; !grown { // a large row has got a buffer of its own size
+	if grown := r.op.Code == wire.OpGet && len(buf) >= responseFrame; !grown { // a large row has got a buffer of its own size
 		out.Payload = bytes.Clone(out.Payload)
 		rpc.PutBuffer(buf)
 	}
@@ -226,7 +226,7 @@ type IndexAsker struct {
 
 // AskIndex implements shard.IndexAsker.
 func (a *IndexAsker) AskIndex(
-	to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Answer, error),
+	to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Response, error),
 ) {
 	op := wire.Op{
 		Code: wire.OpReadIndex, Shard: shard, Key: start, Timeout: uint32(max(1, timeout/time.Millisecond)),
@@ -236,7 +236,7 @@ func (a *IndexAsker) AskIndex(
 }
 
 // AskTimestamp implements shard.TimestampAsker.
-func (a *IndexAsker) AskTimestamp(to base.StoreID, timeout time.Duration, done func(wire.Answer, error)) {
+func (a *IndexAsker) AskTimestamp(to base.StoreID, timeout time.Duration, done func(wire.Response, error)) {
 	op := wire.TimestampOp()
 	op.Timeout = uint32(max(1, timeout/time.Millisecond))
 	a.Mux.Send(context.Background(), to, &op, done)

@@ -72,9 +72,9 @@ func (st *opStream) countFrame(in *inbound, refused, fencedWrites int) {
 
 // timeBatch returns the waiter of a batch over shards, which arrived at the given time.
 func (st *opStream) timeBatch(slot uint64, arrived time.Duration) doneFunc {
-	return func(a wire.Answer, _ error) {
+	return func(resp wire.Response, _ error) {
 		st.meter().Observe(traffic.Write, st.clock.Boot()-arrived)
-		st.Complete(slot, a)
+		st.Complete(slot, resp)
 	}
 }
 
@@ -104,7 +104,7 @@ func newLatencies(f promutil.Factory) *latencies {
 			l.writes[s] = l.vec.WithLabelValues("write", s.String())
 		}
 		switch s {
-		case shard.StageQueue, shard.StageReplicate, shard.StageApply, shard.StageRead, shard.StageAnswer, shard.StageTotal:
+		case shard.StageQueue, shard.StageReplicate, shard.StageApply, shard.StageRead, shard.StageResponse, shard.StageTotal:
 			l.reads[s] = l.vec.WithLabelValues("read", s.String())
 		}
 	}
@@ -148,7 +148,7 @@ func (st *opStream) recordGet(s getSample) {
 	now, of := st.clock.Boot(), &st.srv.metrics.latency.reads
 	of[shard.StageQueue].Observe((s.began - s.arrived).Seconds())
 	of[shard.StageRead].Observe((s.ended - s.began).Seconds())
-	of[shard.StageAnswer].Observe((now - s.ended).Seconds())
+	of[shard.StageResponse].Observe((now - s.ended).Seconds())
 	of[shard.StageTotal].Observe((now - s.arrived).Seconds())
 	st.meter().Sample(traffic.Read, now-s.arrived)
 }
@@ -170,7 +170,7 @@ func (l *latencies) left(all []followed, now time.Duration, meter *traffic.Meter
 			if !f.write {
 				observe(shard.StageRead, f.read)
 			}
-			observe(shard.StageAnswer, max(now-applied-f.read, 0))
+			observe(shard.StageResponse, max(now-applied-f.read, 0))
 			observe(shard.StageTotal, now-f.trace.Arrived)
 			meter.Sample(kind, now-f.trace.Arrived)
 		}

@@ -44,12 +44,12 @@ func stepFailed(f wire.Failure, version uint64) error {
 }
 
 // batchFailed is stepFailed with the row in the details, if that was asked for and fits: gRPC libraries limit a status to 8 KiB.
-func batchFailed(ctx context.Context, r *router.Router, op *wire.Op, a *wire.Answer) error {
-	failed := stepFailed(wire.FailureOf(a.Payload), a.Arg)
+func batchFailed(ctx context.Context, r *router.Router, op *wire.Op, resp *wire.Response) error {
+	failed := stepFailed(wire.FailureOf(resp.Payload), resp.Arg)
 	if op.Flags&wire.FlagReturnValue == 0 {
 		return failed
 	}
-	row, err := r.FailedRow(ctx, op.Value, a)
+	row, err := r.FailedRow(ctx, op.Value, resp)
 	if err != nil || len(row.Key[1:])+len(row.Value) > wire.MaxReturnedValue {
 		return failed
 	}
@@ -63,11 +63,11 @@ func batchFailed(ctx context.Context, r *router.Router, op *wire.Op, a *wire.Ans
 func unixMillis(expiry uint64) int64 { return wire.TimeOf(expiry).UnixMilli() }
 
 // cutExpiry takes the expiry off the answer of a Get that has asked for it.
-func cutExpiry(a *wire.Answer, asked bool) int64 {
+func cutExpiry(resp *wire.Response, asked bool) int64 {
 	if !asked {
 		return 0
 	}
-	return unixMillis(a.CutExpiry())
+	return unixMillis(resp.CutExpiry())
 }
 
 // describeVersion says which version a failed condition has found.

@@ -99,7 +99,7 @@ func (g *multiGet) run(ctx context.Context, state *router.State) (*pb.MultiGetRe
 
 // pass reads the keys once, as far as they fit into the response. at may be nil.
 func (g *multiGet) pass(ctx context.Context, at *router.State) (*pb.MultiGetResponse, error) {
-	req, resp, page, size, held := g.req, &pb.MultiGetResponse{}, page{}, 0, heldAnswerOf(ctx)
+	req, resp, page, size, held := g.req, &pb.MultiGetResponse{}, page{}, 0, heldResponseOf(ctx)
 	track, answered, large := req.Read.GetTrack(), len(g.keys), 0
 	g.parts, g.since, g.until = 0, router.State{}, math.MaxUint64
 	var reads router.ReadSet
@@ -114,19 +114,19 @@ parts:
 		if got.Since.Version > g.since.Version {
 			g.since = got.Since
 		}
-		for i, a := range got.Answers {
+		for i, res := range got.Responses {
 			if got.Errs[i] != nil {
 				return nil, statusOf(got.Errs[i])
 			}
-			read := router.Read{Key: g.keys[done+i], Version: a.Arg, Stamps: got.Stamps[i]}
+			read := router.Read{Key: g.keys[done+i], Version: res.Arg, Timestamps: got.Timestamps[i]}
 			var row *pb.Row
 			encoded := 0
 			if track {
 				encoded += sizeInToken(&read)
 			}
-			if a.Code != wire.NotFound {
-				expires := cutExpiry(&a, g.mode.Expiry)
-				row = &pb.Row{Key: req.Keys[done+i], Value: a.Payload, Version: a.Arg, ExpiresUnixMs: expires}
+			if res.Code != wire.NotFound {
+				expires := cutExpiry(&res, g.mode.Expiry)
+				row = &pb.Row{Key: req.Keys[done+i], Value: res.Payload, Version: res.Arg, ExpiresUnixMs: expires}
 				encoded, size = encoded+rowSize(row), size+len(row.Key)+len(row.Value)
 			}
 			if size > maxReply && !req.Paged {

@@ -32,16 +32,16 @@ func withPriority(ctx context.Context) (context.Context, error) {
 }
 
 // coordinate runs a Transact. One with low priority first waits for its turn, because it must not wait once it holds locks.
-func (b backend) coordinate(op wire.Op, client string, done func(wire.Answer)) {
+func (b backend) coordinate(op wire.Op, client string, done func(wire.Response)) {
 	if !op.Low || !op.Sheddable() {
 		b.batches.Coordinate(op, client, done)
 		return
 	}
 	waiting := op // only this copy escapes to the heap
 	deadline := b.clock.Boot() + timeoutOf(&op)
-	b.store.AwaitLowTurn(&waiting, deadline, func(a wire.Answer) {
-		if a.Code != wire.OK {
-			done(a)
+	b.store.AwaitLowTurn(&waiting, deadline, func(resp wire.Response) {
+		if resp.Code != wire.OK {
+			done(resp)
 			return
 		}
 		waiting.Timeout = uint32(max(1, (deadline - b.clock.Boot()).Milliseconds()))

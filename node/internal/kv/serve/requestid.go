@@ -33,34 +33,34 @@ func checkRequestID(id string) error {
 }
 
 // run runs an operation with the request id of its call, which may be empty. A failed condition is an answer, not an error.
-func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (wire.Answer, error) {
+func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (wire.Response, error) {
 	if id == "" {
-		a, err := m.Router.Do(ctx, op)
+		resp, err := m.Router.Do(ctx, op)
 		if err != nil {
-			return a, statusOf(err)
+			return resp, statusOf(err)
 		}
-		return a, nil
+		return resp, nil
 	}
 	if err := checkRequestID(id); err != nil {
-		return wire.Answer{}, err
+		return wire.Response{}, err
 	}
 	if op.Code == wire.OpBatch {
 		op.Key = wire.LowestKey(op.Value)
 	}
 	if err := op.Validate(); err != nil { // no attempt can have passed this check, unlike those of the router
-		return wire.Answer{}, invalid("%v", err)
+		return wire.Response{}, invalid("%v", err)
 	}
 	principal, _ := ctx.Value(principalKey{}).(string)
 	op.Session = hashRequest(principal, id, &op).Session()
 	op.Flags |= wire.FlagSession
-	a, err := m.Router.Do(ctx, op)
+	resp, err := m.Router.Do(ctx, op)
 	if err != nil {
-		return a, unsettled(err)
+		return resp, unsettled(err)
 	}
-	if a.Flags&wire.FlagRecorded != 0 {
+	if resp.Flags&wire.FlagRecorded != 0 {
 		k.s.metrics.repeats.Inc()
 	}
-	return a, nil
+	return resp, nil
 }
 
 // hashRequest names a write by its principal, its id and its contents. So a caller can neither read nor suppress the result of

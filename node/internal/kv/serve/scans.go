@@ -58,15 +58,15 @@ func takeTurn(store *shard.Store, op wire.Op, wanted bool, maxBytes int) ([]byte
 	if wanted {
 		return readPage(store, op, maxBytes)
 	}
-	a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the scan timed out waiting for its turn")}
-	return a.Append(rpc.GetBuffer(a.Size())), scanqueue.Result{}
+	resp := wire.Response{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the scan timed out waiting for its turn")}
+	return resp.Append(rpc.GetBuffer(resp.Size())), scanqueue.Result{}
 }
 
 // readPage returns the encoded response to a scan, in a buffer of the transport. maxBytes limits the page, unless it is 0. It does
 // not limit the pages of a transaction, which may read only so many of them.
 func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.Result) {
 	rows, size := wire.SplitScanArg(op.Arg)
-	ofTransaction := op.Flags&wire.FlagStamps != 0 && !op.AnyReplica()
+	ofTransaction := op.Flags&wire.FlagTimestamps != 0 && !op.AnyReplica()
 	if maxBytes > 0 && !ofTransaction && (size == 0 || int64(size) > int64(maxBytes)) {
 		size = uint32(maxBytes)
 		op.Arg = wire.ScanArg(rows, size)
@@ -76,19 +76,19 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	switch {
 	case op.Flags&wire.FlagKeysOnly != 0: // most scans of keys look for only a few
 	case size == 0 || rows > 0 && rows <= scanqueue.FewRows:
-		room = answerFrame
+		room = responseFrame
 	default:
 		room += int(min(size, maxPageBuffer))
 	}
 	buf := store.ReadPage(&op, rpc.GetBuffer(room))
 
-	var a wire.Answer
-	_, _ = wire.DecodeAnswer(buf, &a) // encoded here
-	if a.Code != wire.OK {
+	var resp wire.Response
+	_, _ = wire.DecodeResponse(buf, &resp) // encoded here
+	if resp.Code != wire.OK {
 		return buf, scanqueue.Result{Failed: true}
 	}
-	a.CutTrailer(&op)
-	page, next := a.Page()
+	resp.CutTrailer(&op)
+	page, next := resp.Page()
 	result := scanqueue.Result{Bytes: len(page)}
 	var row wire.Row
 	for ; len(page) > 0; result.Rows++ {
@@ -97,7 +97,7 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	if next == nil {
 		next = row.Key
 	}
-	if a.Flags&wire.FlagMore != 0 {
+	if resp.Flags&wire.FlagMore != 0 {
 		result.Next = bytes.Clone(next)
 	}
 	return buf, result
@@ -111,7 +111,7 @@ func (st *opStream) queueScan(id uint64) {
 	s.again = false
 	st.mu.Unlock()
 	p := pageOf(st.store, &op, until-st.clock.Boot())
-	p.Recoded, p.Room, p.Again = st.class == rpc.ClassNode, &st.pages, again
+	p.Recoded, p.Budget, p.Again = st.class == rpc.ClassNode, &st.pages, again
 	p.Read = func(maxBytes int) scanqueue.Result { return st.scan(id, maxBytes) }
 	st.srv.readers.Add(1)
 	st.srv.scans.Submit(p)
@@ -124,16 +124,16 @@ func (st *opStream) scan(id uint64, maxBytes int) scanqueue.Result {
 	buf = st.shown(buf, 0)
 	result.Respond = func() {
 		defer st.srv.readers.Done()
-		var a wire.Answer
-		_, _ = wire.DecodeAnswer(buf, &a) // encoded here
-		if st.fence == nil || !op.MeetsKeyspaceRoot() || !mayShowKeyspaces(&a) {
+		var resp wire.Response
+		_, _ = wire.DecodeResponse(buf, &resp) // encoded here
+		if st.rowGuard == nil || !op.MeetsKeyspaceRoot() || !mayShowKeyspaces(&resp) {
 			st.push(finished{slot: id, encoded: buf})
 			return
 		}
-		page := a // only this copy escapes to the heap
-		page.Payload = bytes.Clone(a.Payload)
+		page := resp // only this copy escapes to the heap
+		page.Payload = bytes.Clone(resp.Payload)
 		st.srv.readers.Go(func() {
-			page := filter(st.s.Context(), st.fence, &op, page)
+			page := filter(st.s.Context(), st.rowGuard, &op, page)
 			page.Req = op.Req
 			st.push(finished{slot: id, encoded: page.Append(buf[:0])})
 		})
@@ -149,9 +149,9 @@ func (st *opStream) wanted(id uint64) (wire.Op, bool) {
 	return s.op, !st.mu.dead && st.clock.Boot() < s.until
 }
 
-// pageRoom counts the pages of a stream that are being read or wait to be sent. A stream always gets one page, and more while all
+// pageBudget counts the pages of a stream that are being read or wait to be sent. A stream always gets one page, and more while all
 // streams together hold few enough. So the scans of a client that reads nothing get no further turns.
-type pageRoom struct {
+type pageBudget struct {
 	srv *Server
 
 	mu      sync.Mutex
@@ -160,8 +160,8 @@ type pageRoom struct {
 	closed  bool // the stream has ended, so its scans need no room
 }
 
-// Full implements scanqueue.Room.
-func (r *pageRoom) Full() bool {
+// Full implements scanqueue.Budget.
+func (r *pageBudget) Full() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	full := r.held >= streamScans || r.held > 0 && r.srv.pages.Load() >= r.srv.cfg.Pages
@@ -169,8 +169,8 @@ func (r *pageRoom) Full() bool {
 	return full
 }
 
-// Take implements scanqueue.Room.
-func (r *pageRoom) Take() {
+// Take implements scanqueue.Budget.
+func (r *pageBudget) Take() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.closed {
@@ -180,7 +180,7 @@ func (r *pageRoom) Take() {
 }
 
 // release frees the room of one page, or that of all pages if the stream has ended.
-func (r *pageRoom) release(ended bool) {
+func (r *pageBudget) release(ended bool) {
 	r.mu.Lock()
 	n, wake := min(r.held, 1), r.awaited
 	if ended {

@@ -11,9 +11,9 @@
 //	commit.go     transactions in KVService
 //	requestid.go  request ids, which make the writes of KVService idempotent
 //	token.go      the read tokens and claims that callers keep between the calls of a transaction
-//	answers.go    the memory limit for responses to unary reads
+//	responses.go    the memory limit for responses to unary reads
 //	local.go      receives the operations of the node's own router
-//	fence.go      passes operations that may meet the rows of keyspaces to the client's Fence
+//	rowguard.go      passes operations that may meet the rows of keyspaces to the client's Fence
 //	priority.go   how callers ask for low priority
 //	share.go      per-client limits on bytes in flight and requests per second
 //	metrics.go    counts operations, and times the stages of sampled operations
@@ -59,10 +59,10 @@ type Config struct {
 	// for so long.
 	Gone func(from string, still time.Duration) bool
 
-	// Guard returns what decides about the operations of a client's stream, by the context of that.
-	Guard func(stream context.Context) Guard
-	// Fence returns what keeps a client's stream away from the rows of keyspaces. It may be nil.
-	Fence func(stream context.Context) Fence
+	// Authorizer returns what decides about the operations of a client's stream, by the context of that.
+	Authorizer func(stream context.Context) Authorizer
+	// RowGuard returns what keeps a client's stream away from the rows of keyspaces. It may be nil.
+	RowGuard func(stream context.Context) RowGuard
 	// Account returns what counts the operations of a client's stream and bounds them, nil if nothing does.
 	Account func(stream context.Context) *quota.Account
 
@@ -77,8 +77,8 @@ type Config struct {
 	NoAdmission bool
 	// Pages bounds the pages of scans that all streams hold together, beyond one each.
 	Pages int64
-	// AnswerBytes bounds the answers to unary reads together, until clients have read them.
-	AnswerBytes int64
+	// ResponseBytes bounds the answers to unary reads together, until clients have read them.
+	ResponseBytes int64
 	// FirstKeys is how many keys a MultiGet reads before it knows how large the values are, at most FirstKeys.
 	FirstKeys int
 
@@ -114,7 +114,7 @@ func (m *Member) observe(seen wire.Seen, from rpc.Class) {
 type Coordinator interface {
 	// Coordinate runs a valid Transact for a client at an address, and calls done once. It does not block, and keeps what op
 	// points to until then.
-	Coordinate(op wire.Op, client string, done func(wire.Answer))
+	Coordinate(op wire.Op, client string, done func(wire.Response))
 }
 
 // clientOf returns the address of the caller.
@@ -128,16 +128,16 @@ func clientOf(ctx context.Context) string {
 // Server serves the requests of one node. It stops in this order: Refuse, Config.Drain is closed, Idle, the gRPC server
 // ends, Wait.
 type Server struct {
-	cfg      Config
-	metrics  *metrics
-	calls    calls
-	answers  *answerBudget
-	pages    atomic.Int64   // of scans of streams until they are sent, and of Gets that run beside a stream or are large
-	readers  sync.WaitGroup // of streams, and what runs their Gets and scans
-	gets     coldness
-	renewals renewals
-	refuse   chan struct{}
-	scans    *scanqueue.Queue
+	cfg       Config
+	metrics   *metrics
+	calls     calls
+	responses *responseBudget
+	pages     atomic.Int64   // of scans of streams until they are sent, and of Gets that run beside a stream or are large
+	readers   sync.WaitGroup // of streams, and what runs their Gets and scans
+	gets      coldness
+	renewals  renewals
+	refuse    chan struct{}
+	scans     *scanqueue.Queue
 }
 
 // New returns a Server. It has no goroutines before the first request.
@@ -147,8 +147,8 @@ func New(cfg Config) *Server {
 	}
 	return &Server{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), refuse: make(chan struct{}),
-		answers: newAnswerBudget(cfg.AnswerBytes, cfg.Gone),
-		scans:   scanqueue.New(scanqueue.Config{Workers: cfg.ScanWorkers, Governor: cfg.Governor, Registerer: cfg.Registerer}),
+		responses: newResponseBudget(cfg.ResponseBytes, cfg.Gone),
+		scans:     scanqueue.New(scanqueue.Config{Workers: cfg.ScanWorkers, Governor: cfg.Governor, Registerer: cfg.Registerer}),
 	}
 }
 
@@ -174,10 +174,10 @@ func (s *Server) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	}
 	if t := s.cfg.Tracer; t != nil {
 		return t.unary(ctx, req, info.FullMethod, func(ctx context.Context, req any) (any, error) {
-			return s.answers.unary(ctx, req, info, next)
+			return s.responses.unary(ctx, req, info, next)
 		})
 	}
-	return s.answers.unary(ctx, req, info, next)
+	return s.responses.unary(ctx, req, info, next)
 }
 
 // Refuse has the operations of streams refused from now on. It is called once.
@@ -192,8 +192,8 @@ func (s *Server) Wait() { s.readers.Wait() }
 // Pages returns how many pages the streams hold now.
 func (s *Server) Pages() int64 { return s.pages.Load() }
 
-// AnswerBytes returns how many bytes the answers to unary reads take now.
-func (s *Server) AnswerBytes() int64 { return s.answers.all.Used() }
+// ResponseBytes returns how many bytes the answers to unary reads take now.
+func (s *Server) ResponseBytes() int64 { return s.responses.all.Used() }
 
 // calls counts the unary calls and operation streams, for which a graceful stop waits. It leaves out the raft streams of
 // other nodes, which last as long as the process.
@@ -231,24 +231,24 @@ func (c *calls) wait() <-chan struct{} {
 	return done
 }
 
-// Guard decides what the client of one stream may do. Its methods may be called at the same time.
-type Guard interface {
+// Authorizer decides what the client of one stream may do. Its methods may be called at the same time.
+type Authorizer interface {
 	// Denied says why the client may not do an operation, "" if it may. The operation is valid.
 	Denied(op *wire.Op) string
-	// Answered takes out of an answer what the client may not know.
-	Answered(a *wire.Answer)
+	// Redact takes out of an answer what the client may not know.
+	Redact(resp *wire.Response)
 }
 
 // deny marks the operations of a frame that the client may not do, and those that have to pass the fence before they run.
 func (st *opStream) deny(in *inbound) {
-	if st.guard == nil {
+	if st.authorizer == nil {
 		return
 	}
 	for i := range in.ops {
 		if p := &in.ops[i]; p.refused == "" {
-			p.refused = st.guard.Denied(&p.op)
+			p.refused = st.authorizer.Denied(&p.op)
 			p.denied = p.refused != ""
-			p.fenced = p.op.Code != wire.OpScan && p.op.MeetsKeyspaceRoot() && st.fence != nil
+			p.guarded = p.op.Code != wire.OpScan && p.op.MeetsKeyspaceRoot() && st.rowGuard != nil
 		}
 	}
 }

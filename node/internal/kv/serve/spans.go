@@ -94,7 +94,7 @@ func (t *Tracer) begin(op *wire.Op, node base.StoreID) *tracedOp {
 	return &tracedOp{parent: op.Trace, code: op.Code, shard: op.Shard, node: node, start: t.clock.Wall(), arrived: t.clock.Boot()}
 }
 
-func (o *tracedOp) answered(c wire.Code, now time.Duration) {
+func (o *tracedOp) responded(c wire.Code, now time.Duration) {
 	o.ended, o.outcome, o.failed = now, c.String(), tracing.Failed(c)
 }
 
@@ -127,14 +127,14 @@ func (t *Tracer) record(o *tracedOp) {
 }
 
 // traceLocal traces an operation that the node's router sends to the node's own store.
-func (l *Sender) traceLocal(op *wire.Op, done func(wire.Answer, error)) (*shard.Trace, func(wire.Answer, error)) {
+func (l *Sender) traceLocal(op *wire.Op, done func(wire.Response, error)) (*shard.Trace, func(wire.Response, error)) {
 	o := l.Tracer.begin(op, l.self)
 	o.stages = &shard.Trace{Arrived: o.arrived}
-	return o.stages, func(a wire.Answer, err error) {
-		o.answered(a.Code, l.clock.Boot())
+	return o.stages, func(resp wire.Response, err error) {
+		o.responded(resp.Code, l.clock.Boot())
 		// A worker of the store calls this. The goroutine never blocks, and is not joined: a refusal may come after Wait.
 		go l.Tracer.record(o)
-		done(a, err)
+		done(resp, err)
 	}
 }
 
@@ -210,19 +210,19 @@ func (s *streamSpans) follow(in *inbound) {
 	}
 }
 
-// answered returns the sampled operations that a frame of answers ends.
-func (s *streamSpans) answered(frame []byte) (ended []*tracedOp) {
+// endedBy returns the sampled operations that a frame of answers ends.
+func (s *streamSpans) endedBy(frame []byte) (ended []*tracedOp) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for len(frame) > 0 && len(s.mu.open) > 0 {
-		var a wire.Answer
+		var resp wire.Response
 		var err error
-		if frame, err = wire.DecodeAnswer(frame, &a); err != nil {
+		if frame, err = wire.DecodeResponse(frame, &resp); err != nil {
 			break // the node encodes no such answer
 		}
-		if o := s.mu.open[a.Req]; o != nil {
-			delete(s.mu.open, a.Req)
-			o.answered(a.Code, s.tracer.clock.Boot())
+		if o := s.mu.open[resp.Req]; o != nil {
+			delete(s.mu.open, resp.Req)
+			o.responded(resp.Code, s.tracer.clock.Boot())
 			ended = append(ended, o)
 		}
 	}

@@ -23,8 +23,8 @@ import (
 )
 
 const (
-	// answerFrame is where a frame of answers is cut while more are pending, in bytes.
-	answerFrame = 64 << 10
+	// responseFrame is where a frame of answers is cut while more are pending, in bytes.
+	responseFrame = 64 << 10
 	// streamScans bounds the scans of one stream that run or whose pages wait to be sent, since each holds a page.
 	streamScans = 8
 	// noSlot marks an answer to an operation that took no slot.
@@ -45,22 +45,22 @@ const (
 // side uses. The answer loop runs in the gRPC handler of the stream, because only its return ends the stream.
 type opStream struct {
 	backend
-	srv   *Server
-	m     *Member
-	class rpc.Class
-	guard Guard // nil: of a node, which may do everything
-	fence Fence // nil: the same
-	share *quota.Account
-	s     *rpc.Stream
-	wake  chan struct{} // capacity 1
-	taken chan struct{} // capacity 1: the answer loop has taken what was done
-	sent  prometheus.Counter
-	spans *streamSpans // nil: tracing is off
+	srv        *Server
+	m          *Member
+	class      rpc.Class
+	authorizer Authorizer // nil: of a node, which may do everything
+	rowGuard   RowGuard   // nil: the same
+	share      *quota.Account
+	s          *rpc.Stream
+	wake       chan struct{} // capacity 1
+	taken      chan struct{} // capacity 1: the answer loop has taken what was done
+	sent       prometheus.Counter
+	spans      *streamSpans // nil: tracing is off
 	// reading is set while the reader answers operations itself: the stream must not end meanwhile.
 	reading atomic.Bool
 	lastRow atomic.Int64 // see rowBuffer
 
-	pages pageRoom
+	pages pageBudget
 
 	nextTrace     time.Duration // the reader's: when a request is followed again
 	nextGetSample time.Duration // the same, of Gets that are answered at once
@@ -79,7 +79,7 @@ type opStream struct {
 		dead    bool  // nothing can be sent any more
 	}
 
-	answers struct { // owned by the answer loop
+	responses struct { // owned by the answer loop
 		buf      []byte
 		batch    []finished
 		released []uint64
@@ -97,10 +97,10 @@ type slot struct {
 
 // finished is an operation that has its answer, or a read that may now run (OK with encoded nil).
 type finished struct {
-	slot    uint64
-	answer  wire.Answer
-	encoded []byte        // the whole answer of a read that has run elsewhere
-	took    time.Duration // the look-up of such a Get
+	slot     uint64
+	response wire.Response
+	encoded  []byte        // the whole answer of a read that has run elsewhere
+	took     time.Duration // the look-up of such a Get
 }
 
 // acceptStream refuses a stream while the node starts or stops.
@@ -122,13 +122,13 @@ func (s *Server) serveStream(m *Member, class rpc.Class, ts *rpc.Stream) error {
 
 		srv: s, m: m, class: class, s: ts, wake: make(chan struct{}, 1),
 		taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
-		pages: pageRoom{srv: s},
+		pages: pageBudget{srv: s},
 	}
 	if class == rpc.ClassClient {
-		st.guard, st.share = s.cfg.Guard(ts.Context()), s.cfg.Account(ts.Context())
+		st.authorizer, st.share = s.cfg.Authorizer(ts.Context()), s.cfg.Account(ts.Context())
 	}
-	if class == rpc.ClassClient && s.cfg.Fence != nil {
-		st.fence = s.cfg.Fence(ts.Context())
+	if class == rpc.ClassClient && s.cfg.RowGuard != nil {
+		st.rowGuard = s.cfg.RowGuard(ts.Context())
 	}
 	if s.cfg.Tracer != nil {
 		st.spans = newStreamSpans(s.cfg.Tracer, st)
@@ -146,7 +146,7 @@ func (s *Server) serveStream(m *Member, class rpc.Class, ts *rpc.Stream) error {
 		st.mu.Unlock()
 		ctxutil.Poke(st.wake)
 	})
-	return st.answer()
+	return st.sendResponses()
 }
 
 // read takes frames until the other side closes the stream (io.EOF) or it breaks.
@@ -216,7 +216,7 @@ func (st *opStream) awaitTaken() error {
 // send sends a frame of answers, which is the transport's from then on.
 func (st *opStream) send(buf []byte) error {
 	if st.spans != nil {
-		ended := st.spans.answered(buf)
+		ended := st.spans.endedBy(buf)
 		defer st.spans.record(ended)
 	}
 	if err := st.s.Send(buf); err != nil {
@@ -251,8 +251,8 @@ func (st *opStream) takeFrame(in *inbound) error {
 		held += int64(len(p.raw))
 		to := reply{waiter: st, deadline: now + timeoutOf(&p.op)}
 		to.id = st.takeLocked(p, to.deadline)
-		if p.fenced {
-			st.submitFenced(p.op, to)
+		if p.guarded {
+			st.submitGuarded(p.op, to)
 			if p.op.Code.IsWrite() {
 				fencedWrites++
 			}
@@ -287,13 +287,13 @@ func (st *opStream) refuseLocked(in *inbound, p *parsed, draining bool, room int
 	case p.over:
 		st.busyLocked(req, in.tooMany.pauseMS, in.tooMany.why)
 	case p.denied:
-		st.directLocked("denied", wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Req: req, Payload: []byte(p.refused)})
+		st.directLocked("denied", wire.Response{Code: wire.Invalid, Flags: wire.FlagDenied, Req: req, Payload: []byte(p.refused)})
 	case p.refused != "":
-		st.directLocked("invalid", wire.Answer{Code: wire.Invalid, Req: req, Payload: []byte(p.refused)})
+		st.directLocked("invalid", wire.Response{Code: wire.Invalid, Req: req, Payload: []byte(p.refused)})
 	case p.op.Code == wire.OpReadIndex && st.m.wrongIndexTarget(&p.op) != "":
-		st.directLocked("misdirected", wire.Answer{Code: wire.Unavailable, Req: req, Payload: []byte(st.m.wrongIndexTarget(&p.op))})
+		st.directLocked("misdirected", wire.Response{Code: wire.Unavailable, Req: req, Payload: []byte(st.m.wrongIndexTarget(&p.op))})
 	case draining:
-		st.directLocked("stopping", wire.Answer{Code: wire.Unavailable, Req: req, Payload: []byte("the node is stopping")})
+		st.directLocked("stopping", wire.Response{Code: wire.Unavailable, Req: req, Payload: []byte("the node is stopping")})
 	case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
 		return false
 	case st.fullLocked(p):
@@ -320,14 +320,14 @@ func (st *opStream) fullLocked(p *parsed) bool {
 const busyBackoffMS = 20
 
 // directLocked queues the answer to an operation that has taken no slot, and counts it under a reason.
-func (st *opStream) directLocked(reason string, a wire.Answer) {
-	st.mu.done = append(st.mu.done, finished{slot: noSlot, answer: a})
+func (st *opStream) directLocked(reason string, resp wire.Response) {
+	st.mu.done = append(st.mu.done, finished{slot: noSlot, response: resp})
 	st.srv.metrics.refused.WithLabelValues(reason).Inc()
 }
 
 // busyLocked answers an operation that may be tried again after a pause.
 func (st *opStream) busyLocked(req, pauseMS uint64, text []byte) {
-	st.directLocked("busy", wire.Answer{Code: wire.Busy, Req: req, Arg: pauseMS, Payload: text})
+	st.directLocked("busy", wire.Response{Code: wire.Busy, Req: req, Arg: pauseMS, Payload: text})
 }
 
 func (st *opStream) takeLocked(p *parsed, until time.Duration) uint64 {
@@ -349,8 +349,8 @@ func (st *opStream) takeLocked(p *parsed, until time.Duration) uint64 {
 }
 
 // Complete implements shard.Waiter; req is a slot.
-func (st *opStream) Complete(req uint64, a wire.Answer) {
-	st.push(finished{slot: req, answer: a})
+func (st *opStream) Complete(req uint64, resp wire.Response) {
+	st.push(finished{slot: req, response: resp})
 }
 
 func (st *opStream) push(f finished) {
@@ -367,9 +367,9 @@ func (st *opStream) push(f finished) {
 	}
 }
 
-// answer is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
+// sendResponses is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
 // other side has closed the stream, or the node drains.
-func (st *opStream) answer() error {
+func (st *opStream) sendResponses() error {
 	ctx, drain := st.s.Context(), st.srv.cfg.Drain
 	for {
 		select {
@@ -397,7 +397,7 @@ func (st *opStream) answer() error {
 
 // take hands finished operations to the answer loop, and frees the slots of those that it has answered.
 func (st *opStream) take() bool {
-	a := &st.answers
+	a := &st.responses
 	clear(a.batch)
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -457,15 +457,15 @@ func (st *opStream) abandon() {
 
 // encode turns one batch of finished operations into answers.
 func (st *opStream) encode() error {
-	a := &st.answers
+	a := &st.responses
 	for i := range a.batch {
 		f := &a.batch[i]
 		if f.slot == noSlot {
-			a.buf = f.answer.Append(st.room(f.answer.Size()))
+			a.buf = f.response.Append(st.buffer(f.response.Size()))
 		} else {
 			st.encodeSlot(f)
 		}
-		if len(a.buf) >= answerFrame {
+		if len(a.buf) >= responseFrame {
 			if err := st.flush(); err != nil {
 				return err
 			}
@@ -475,17 +475,17 @@ func (st *opStream) encode() error {
 }
 
 func (st *opStream) encodeSlot(f *finished) {
-	a := &st.answers
+	a := &st.responses
 	// The slot is ours until it is released, but the table may grow under the reader.
 	st.mu.Lock()
 	op := &st.mu.slots[f.slot].op
 	code, req, trace := op.Code, op.Req, st.mu.slots[f.slot].trace
-	read := code.IsRead() && f.answer.Code == wire.OK
+	read := code.IsRead() && f.response.Code == wire.OK
 	page := op.ReadsPage()
 	var get wire.Op
 	if read && !page {
 		get = *op
-		if len(f.encoded) >= answerFrame {
+		if len(f.encoded) >= responseFrame {
 			st.releaseGetsLocked(1)
 		}
 	}
@@ -503,17 +503,17 @@ func (st *opStream) encodeSlot(f *finished) {
 		return // the slot stays until the page is there
 	case read && trace != nil:
 		from := st.clock.Boot()
-		a.buf = st.readInto(&get, st.room(wire.AnswerHeaderSize))
+		a.buf = st.readInto(&get, st.buffer(wire.ResponseHeaderSize))
 		took = st.clock.Boot() - from
 		st.srv.gets.note(took)
 	case read:
-		a.buf = st.readInto(&get, st.room(wire.AnswerHeaderSize))
+		a.buf = st.readInto(&get, st.buffer(wire.ResponseHeaderSize))
 	default:
-		f.answer.Req = req
-		if st.guard != nil {
-			st.guard.Answered(&f.answer)
+		f.response.Req = req
+		if st.authorizer != nil {
+			st.authorizer.Redact(&f.response)
 		}
-		a.buf = f.answer.Append(st.room(f.answer.Size()))
+		a.buf = f.response.Append(st.buffer(f.response.Size()))
 	}
 	if read && len(a.buf) > at && wire.IsLocked(a.buf[at:]) {
 		st.awaitLocks(f.slot, a.buf[at:])
@@ -527,36 +527,36 @@ func (st *opStream) encodeSlot(f *finished) {
 }
 
 // awaitLocks has a read that has met a lock or an expired row run again once that is gone.
-func (st *opStream) awaitLocks(id uint64, answer []byte) {
-	var a wire.Answer
-	_, _ = wire.DecodeAnswer(answer, &a) // encoded here
+func (st *opStream) awaitLocks(id uint64, response []byte) {
+	var resp wire.Response
+	_, _ = wire.DecodeResponse(response, &resp) // encoded here
 	st.mu.Lock()
 	st.mu.slots[id].again = true
-	st.mu.slots[id].op.NoteWait(&a)
+	st.mu.slots[id].op.NoteWait(&resp)
 	op, until := st.mu.slots[id].op, st.mu.slots[id].until
 	st.mu.Unlock()
-	st.store.AwaitLocks(&op, &a, readRequest(&op, reply{waiter: st, id: id, deadline: until}))
+	st.store.AwaitLocks(&op, &resp, readRequest(&op, reply{waiter: st, id: id, deadline: until}))
 }
 
-// room returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
-func (st *opStream) room(n int) []byte {
-	if st.answers.buf == nil {
-		return rpc.GetBuffer(max(2*answerFrame, n)) // the last answer may reach over the cut
+// buffer returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
+func (st *opStream) buffer(n int) []byte {
+	if st.responses.buf == nil {
+		return rpc.GetBuffer(max(2*responseFrame, n)) // the last answer may reach over the cut
 	}
-	return st.answers.buf
+	return st.responses.buf
 }
 
 // appendEncoded returns the answer buffer with an answer whose own buffer it takes over. One that fills a frame is sent without a copy.
-func (st *opStream) appendEncoded(answer []byte) []byte {
-	if st.answers.buf == nil && len(answer) >= answerFrame {
-		return answer
+func (st *opStream) appendEncoded(response []byte) []byte {
+	if st.responses.buf == nil && len(response) >= responseFrame {
+		return response
 	}
-	defer rpc.PutBuffer(answer)
-	return append(st.room(len(answer)), answer...)
+	defer rpc.PutBuffer(response)
+	return append(st.buffer(len(response)), response...)
 }
 
 func (st *opStream) flush() error {
-	a := &st.answers
+	a := &st.responses
 	if len(a.buf) == 0 {
 		return nil
 	}

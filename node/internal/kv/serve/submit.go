@@ -39,10 +39,10 @@ type reply struct {
 }
 
 // doneFunc is the callback of a router.Sender as a shard.Waiter.
-type doneFunc func(wire.Answer, error)
+type doneFunc func(wire.Response, error)
 
 // Complete implements shard.Waiter.
-func (f doneFunc) Complete(_ uint64, a wire.Answer) { f(a, nil) }
+func (f doneFunc) Complete(_ uint64, resp wire.Response) { f(resp, nil) }
 
 // submission holds operations that go to the store together. It can be reused after submit.
 type submission struct {
@@ -95,7 +95,7 @@ func (b backend) submit(ctx context.Context, s *submission) {
 	}
 	for _, r := range s.batches {
 		waiter, id := r.waiter, r.id
-		b.coordinate(r.op, clientOf(ctx), func(a wire.Answer) { waiter.Complete(id, a) })
+		b.coordinate(r.op, clientOf(ctx), func(resp wire.Response) { waiter.Complete(id, resp) })
 	}
 	clear(s.writes)
 	clear(s.reads)

@@ -26,7 +26,7 @@ const (
 	claimToken tokenKind = 2
 	stateToken tokenKind = 3 // see readState
 
-	stampSize = 8
+	timestampSize = 8
 	// maxReadKeys bounds the single keys that a transaction has read, and so the work of one Commit.
 	maxReadKeys = 10_000
 )
@@ -40,14 +40,14 @@ var (
 
 func sizeInToken(rd *router.Read) int {
 	s := rd.Condition()
-	return s.Size() + stampSize
+	return s.Size() + timestampSize
 }
 
 func encodeToken(kind tokenKind, reads router.ReadSet) []byte {
 	b := []byte{byte(kind)}
 	for i := range reads {
 		s := reads[i].Condition()
-		b = binary.BigEndian.AppendUint64(s.Append(b), reads[i].Stamps.Before)
+		b = binary.BigEndian.AppendUint64(s.Append(b), reads[i].Timestamps.Before)
 	}
 	return binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b))
 }
@@ -66,12 +66,12 @@ func (d *tokenDecoder) add(kind tokenKind, token []byte) (err error) {
 	case end < 1 || tokenKind(token[0]) != kind || crc32.ChecksumIEEE(token[:end]) != binary.BigEndian.Uint32(token[end:]):
 		return errBadToken
 	}
-	for b := token[1:end]; len(b) > 0; b = b[stampSize:] {
+	for b := token[1:end]; len(b) > 0; b = b[timestampSize:] {
 		var s wire.Sub
-		if b, err = wire.DecodeSub(b, &s); err != nil || len(b) < stampSize || s.Validate() != nil || s.Key[0] != base.SpaceUser {
+		if b, err = wire.DecodeSub(b, &s); err != nil || len(b) < timestampSize || s.Validate() != nil || s.Key[0] != base.SpaceUser {
 			return errBadToken
 		}
-		rd := router.Read{Key: s.Key, End: s.End(), Version: s.Arg, Stamps: wire.Stamps{Before: binary.BigEndian.Uint64(b)}}
+		rd := router.Read{Key: s.Key, End: s.End(), Version: s.Arg, Timestamps: wire.Timestamps{Before: binary.BigEndian.Uint64(b)}}
 		switch {
 		case s.Code == wire.OpCheckVersion && (len(s.Key) > 1 || kind == claimToken): // a claim may begin below the first key
 			d.keys++
@@ -113,7 +113,7 @@ func encodeClaim(c router.Claim) []byte {
 // decodeClaim takes an empty token for no claim.
 func decodeClaim(token []byte) (c router.Claim, _ error) {
 	var d tokenDecoder
-	if len(token) > 0 && (d.add(claimToken, token) != nil || len(d.reads) > wire.MaxParts) {
+	if len(token) > 0 && (d.add(claimToken, token) != nil || len(d.reads) > wire.MaxParticipants) {
 		return c, invalid("the claim %v", errBadToken)
 	}
 	for _, rd := range d.reads {

@@ -15,8 +15,8 @@ import (
 )
 
 var someReads = router.ReadSet{
-	{Key: []byte("\x02a"), Version: 7, Stamps: wire.Stamps{Before: 9}},
-	{Key: base.UserStart(), End: base.UserEnd(), Rows: 3, Version: 8, Stamps: wire.Stamps{Before: 10}},
+	{Key: []byte("\x02a"), Version: 7, Timestamps: wire.Timestamps{Before: 9}},
+	{Key: base.UserStart(), End: base.UserEnd(), Rows: 3, Version: 8, Timestamps: wire.Timestamps{Before: 10}},
 }
 
 func TestTokensComeBackWholeOrAreRefused(t *testing.T) {

@@ -38,7 +38,7 @@ type batch struct {
 	stalls        int    // attempts that have waited too long
 	claimsCounter bool   // the claim includes a counter
 
-	patience time.Duration // of the next try
+	recoveryTimeout time.Duration // of the next try
 	// startsTTL says that a step has a TTL, which begins at the Prepare of its part. No Prepare of such a batch may wait for
 	// a lock, or the TTLs of the other parts would run meanwhile. The batch waits with a claim instead.
 	startsTTL bool
@@ -47,8 +47,8 @@ type batch struct {
 	unsure bool
 }
 
-// try is one attempt at a batch, under a name of its own. Its parts never change (T2).
-type try struct {
+// attempt is one try at a batch, under a name of its own. Its parts never change (T2).
+type attempt struct {
 	id      wire.TxnID
 	began   time.Duration
 	pieces  []router.Piece
@@ -57,23 +57,23 @@ type try struct {
 	unknown []int       // parts whose Prepare has no answer
 	version uint64      // highest stamp of a Prepare
 
-	outcome outcome
-	answer  wire.Answer // for the client, unless another try follows
+	outcome  outcome
+	response wire.Response // for the client, unless another try follows
 }
 
 // outcome is what a try has come to. Of the outcomes of its parts, the last one in this list counts.
 type outcome uint8
 
 const (
-	committed outcome = iota
-	locked            // a part has to wait, for a lock or a leader
-	drained           // a read snapshot keeps stamped puts out for a moment (C7)
-	recut             // a shard was split
-	sealed            // the try has taken too long
-	failed            // a shard could not serve its part, or refuses it for good
-	conflict          // a condition does not hold
-	answered          // the head has answered for the session
-	undecided         // the try may have happened; recovery will end it
+	committed        outcome = iota
+	locked                   // a part has to wait, for a lock or a leader
+	drained                  // a read snapshot keeps stamped puts out for a moment (C7)
+	recut                    // a shard was split
+	sealed                   // the try has taken too long
+	failed                   // a shard could not serve its part, or refuses it for good
+	conflict                 // a condition does not hold
+	primaryResponded         // the head has answered for the session
+	undecided                // the try may have happened; recovery will end it
 )
 
 // retryable reports whether another attempt may succeed.
@@ -86,10 +86,10 @@ func (o outcome) String() string {
 // The patience of a first try grows with the batch, and doubles whenever a try was sealed: a slow batch must not die of
 // being looked at.
 const (
-	basePatience    = time.Second
-	patiencePerPart = 5 * time.Millisecond
-	patiencePerKiB  = time.Millisecond
-	maxPatience     = 16 * time.Second
+	baseRecoveryTimeout   = time.Second
+	timeoutPerParticipant = 5 * time.Millisecond
+	timeoutPerKiB         = time.Millisecond
+	maxRecoveryTimeout    = 16 * time.Second
 )
 
 // maxConflicts is the number of attempts that may meet a lock before the batch becomes ordered.
@@ -100,7 +100,7 @@ const maxConflicts = 3
 const retryPause = time.Millisecond
 
 // run tries the batch until it has an answer, and then releases its locks.
-func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
+func (b *batch) run(timeout time.Duration, done func(wire.Response)) {
 	ctx, cancel := context.WithTimeout(b.c.ctx, timeout)
 	defer cancel()
 	if b.op.Low {
@@ -114,29 +114,29 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	if b.op.Arg == 0 { // otherwise the client has claimed the keys, and stepping aside would give them up
 		b.counters = countersOf(b.op.Value)
 	}
-	if a := b.shortcut(ctx); a != nil {
-		b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
-		done(*a)
+	if resp := b.shortcut(ctx); resp != nil {
+		b.c.metrics.batches.WithLabelValues(resp.Code.String()).Inc()
+		done(*resp)
 		return
 	}
-	t := b.attempts(ctx)
+	a := b.attempts(ctx)
 	b.passTurn()
-	a := b.answer(ctx, t)
-	b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
-	b.op, b.counters, b.blocked, t.pieces = wire.Op{}, nil, nil, nil // no limit counts the batch once it is answered, so nothing may point into it
-	done(a)
-	if t.outcome != committed { // otherwise the Prepares have used the claim up
+	resp := b.response(ctx, a)
+	b.c.metrics.batches.WithLabelValues(resp.Code.String()).Inc()
+	b.op, b.counters, b.blocked, a.pieces = wire.Op{}, nil, nil, nil // no limit counts the batch once it is answered, so nothing may point into it
+	done(resp)
+	if a.outcome != committed { // otherwise the Prepares have used the claim up
 		b.unclaim(ctx)
 	}
-	b.finish(t)
+	b.finish(a)
 }
 
 // shortcut returns the answer to a batch, or nil if it needs a two-phase commit of its own.
-func (b *batch) shortcut(ctx context.Context) *wire.Answer {
+func (b *batch) shortcut(ctx context.Context) *wire.Response {
 	switch {
 	case b.op.IsAnchored():
-		if a, ok := b.commitWithIntent(ctx); ok {
-			return &a
+		if resp, ok := b.commitWithIntent(ctx); ok {
+			return &resp
 		}
 		b.anchorSession()
 	case wire.CounterOf(b.op.Value) != nil:
@@ -146,17 +146,17 @@ func (b *batch) shortcut(ctx context.Context) *wire.Answer {
 }
 
 // attempts tries the batch as long as that may help, and returns the last attempt.
-func (b *batch) attempts(ctx context.Context) *try {
-	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
+func (b *batch) attempts(ctx context.Context) *attempt {
+	b.recoveryTimeout = baseRecoveryTimeout + time.Duration(len(b.op.Value)>>10)*timeoutPerKiB
 	b.uncount = func() {}
 	snapshotPauses := ctxutil.Backoff{First: retryPause, Most: shard.MaxHold / 10}
-	t := b.try(ctx)
-	for tries := 1; t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()); tries++ {
-		b.release(ctx, t)
+	a := b.attempt(ctx)
+	for attempts := 1; a.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()); attempts++ {
+		b.release(ctx, a)
 		b.unclaim(ctx)
-		if t.outcome == drained { // the batch has released everything, so the snapshot does not wait for it
+		if a.outcome == drained { // the batch has released everything, so the snapshot does not wait for it
 			ctxutil.Sleep(ctx, snapshotPauses.Next())
-		} else if tries > maxConflicts {
+		} else if attempts > maxConflicts {
 			ctxutil.Sleep(ctx, retryPause)
 		}
 		if ctx.Err() != nil {
@@ -165,20 +165,20 @@ func (b *batch) attempts(ctx context.Context) *try {
 		switch {
 		case b.blocked != nil:
 			b.stalls++
-		case t.outcome == locked:
+		case a.outcome == locked:
 			b.conflicts++
-			b.expectMoreConflicts(t, len(b.contended))
+			b.expectMoreConflicts(a, len(b.contended))
 			b.ordered = b.ordered || b.startsTTL || b.conflicts >= maxConflicts
-		case t.outcome == sealed:
-			b.patience = min(2*b.patience, maxPatience)
+		case a.outcome == sealed:
+			b.recoveryTimeout = min(2*b.recoveryTimeout, maxRecoveryTimeout)
 		}
 		if b.group && (b.ordered || b.stalls > 0) { // the members must not all wait for the keys or the shard of one
 			break
 		}
-		t = b.try(ctx)
+		a = b.attempt(ctx)
 	}
 	b.uncount()
-	return t
+	return a
 }
 
 func (b *batch) unclaim(ctx context.Context) {
@@ -188,165 +188,165 @@ func (b *batch) unclaim(ctx context.Context) {
 
 // finish ends the last try after the client has its answer. The client's deadline does not apply: it may be the very reason
 // why the try is undecided, and recovery would leave the keys locked for the try's whole patience.
-func (b *batch) finish(t *try) {
-	if t.outcome == undecided {
+func (b *batch) finish(a *attempt) {
+	if a.outcome == undecided {
 		ctx, cancel := context.WithTimeout(b.c.ctx, resolveTimeout)
 		defer cancel()
-		t.outcome = committed
-		b.decide(ctx, t)
+		a.outcome = committed
+		b.decide(ctx, a)
 	}
 	ctx, cancel := context.WithTimeout(b.c.ctx, resolveTimeout)
 	defer cancel()
-	b.release(ctx, t)
+	b.release(ctx, a)
 }
 
-// answer returns what the client is told after the last try.
-func (b *batch) answer(ctx context.Context, t *try) wire.Answer {
-	a := t.answer
-	if t.outcome == conflict && b.op.HasSession() && (b.unsure || b.op.Flags&wire.FlagResent != 0 || b.op.HasRequestID()) {
+// response returns what the client is told after the last try.
+func (b *batch) response(ctx context.Context, a *attempt) wire.Response {
+	resp := a.response
+	if a.outcome == conflict && b.op.HasSession() && (b.unsure || b.op.Flags&wire.FlagResent != 0 || b.op.HasRequestID()) {
 		// Another copy may be what the condition has failed on, or may yet succeed (A5). With a request id, any node may have one.
-		b.release(ctx, t)
-		failure := a.Payload
+		b.release(ctx, a)
+		failure := resp.Payload
 		if !b.op.HasRequestID() { // a session slot has no room for the row's value
 			failure = failure[:4]
 		}
 		settled, err := b.c.cfg.Router.Do(ctx, wire.Op{
-			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: b.op.Anchor(), Arg: a.Arg, Value: failure,
+			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: b.op.Anchor(), Arg: resp.Arg, Value: failure,
 		})
 		if err != nil || settled.Code == wire.Expired {
-			return textAnswer(wire.Ambiguous,
+			return textResponse(wire.Ambiguous,
 				"a condition does not hold, but an earlier attempt of the same batch may have been applied")
 		}
 		return settled
 	}
-	if b.unsure && a.Code != wire.OK && a.Flags&wire.FlagRecorded == 0 {
-		return textAnswer(wire.Ambiguous, "a shard did not respond in time")
+	if b.unsure && resp.Code != wire.OK && resp.Flags&wire.FlagRecorded == 0 {
+		return textResponse(wire.Ambiguous, "a shard did not respond in time")
 	}
-	return a
+	return resp
 }
 
 // release ends a try that is decided. What it cannot reach is left to recovery.
-func (b *batch) release(ctx context.Context, t *try) {
-	if t.outcome == undecided || len(t.locked) == 0 {
+func (b *batch) release(ctx context.Context, a *attempt) {
+	if a.outcome == undecided || len(a.locked) == 0 {
 		return
 	}
-	if t.outcome != committed {
-		t.version = 0
+	if a.outcome != committed {
+		a.version = 0
 	}
-	if b.c.resolve(ctx, t.id, t.locked, t.version) != nil {
+	if b.c.resolve(ctx, a.id, a.locked, a.version) != nil {
 		return
 	}
-	if t.outcome == committed {
-		b.c.forget(t.id, t.locked)
-	} else if b.abortUnknown(ctx, t) != nil {
+	if a.outcome == committed {
+		b.c.forget(a.id, a.locked)
+	} else if b.abortUnknown(ctx, a) != nil {
 		return
 	}
-	b.c.metrics.lockSeconds.Observe((b.c.cfg.Clock.Boot() - t.began).Seconds())
-	t.locked = nil
+	b.c.metrics.lockSeconds.Observe((b.c.cfg.Clock.Boot() - a.began).Seconds())
+	a.locked = nil
 }
 
 // abortUnknown follows the Resolve of an aborted attempt. That Resolve may have overtaken a Prepare without a response, whose
 // locks would then stay until recovery. After a Seal, the Prepare either has been applied or never will be (T3).
-func (b *batch) abortUnknown(ctx context.Context, t *try) error {
+func (b *batch) abortUnknown(ctx context.Context, a *attempt) error {
 	var late []wire.Span
-	for _, n := range t.unknown {
-		p, err := b.c.Seal(ctx, t.id, n, t.spans[n].Start)
+	for _, n := range a.unknown {
+		p, err := b.c.Seal(ctx, a.id, n, a.spans[n].Start)
 		if err != nil {
 			return err
 		}
 		if p != nil {
-			late = append(late, t.spans[n])
+			late = append(late, a.spans[n])
 		}
 	}
-	return b.c.resolve(ctx, t.id, late, 0)
+	return b.c.resolve(ctx, a.id, late, 0)
 }
 
-// try cuts the batch and prepares its parts.
-func (b *batch) try(ctx context.Context) *try {
-	t, stepsAside := &try{}, b.blocked != nil
+// attempt cuts the batch and prepares its parts.
+func (b *batch) attempt(ctx context.Context) *attempt {
+	a, stepsAside := &attempt{}, b.blocked != nil
 	if stepsAside {
 		if err := b.stepAside(ctx, b.blocked); err != nil {
-			t.end(failed, refusal(err))
+			a.end(failed, refusal(err))
 		}
 		b.blocked = nil
 	}
-	if t.outcome == committed {
-		b.cut(ctx, t)
+	if a.outcome == committed {
+		b.divideAttempt(ctx, a)
 	}
-	if t.outcome == committed {
-		b.awaitTurn(ctx, t, stepsAside)
+	if a.outcome == committed {
+		b.awaitTurn(ctx, a, stepsAside)
 	}
-	if t.outcome == committed {
-		t.id, t.began = b.c.newID(), b.c.cfg.Clock.Boot()
-		b.prepare(ctx, t, b.prepares(t))
+	if a.outcome == committed {
+		a.id, a.began = b.c.newID(), b.c.cfg.Clock.Boot()
+		b.prepare(ctx, a, b.prepares(a))
 	}
-	if t.outcome == committed && len(t.unknown) > 0 {
-		b.decide(ctx, t)
+	if a.outcome == committed && len(a.unknown) > 0 {
+		b.decide(ctx, a)
 	}
-	if t.outcome == committed {
-		t.answer = wire.Answer{Code: wire.OK, Arg: t.version}
+	if a.outcome == committed {
+		a.response = wire.Response{Code: wire.OK, Arg: a.version}
 		if b.op.HasRequestID() {
-			t.answer.Payload = wire.Participants(len(t.pieces))
+			a.response.Payload = wire.Participants(len(a.pieces))
 		}
 	}
-	b.c.metrics.tries.WithLabelValues(t.outcome.String()).Inc()
-	return t
+	b.c.metrics.attempts.WithLabelValues(a.outcome.String()).Inc()
+	return a
 }
 
 // decide finds the outcome of a try whose parts are all prepared, except that some Prepares have no answer.
-func (b *batch) decide(ctx context.Context, t *try) {
+func (b *batch) decide(ctx context.Context, a *attempt) {
 	// A Prepare is never sent twice (T2), and the lost one may still arrive (T3).
-	version, err := b.c.seal(ctx, t.id, t.spans, t.unknown)
+	version, err := b.c.seal(ctx, a.id, a.spans, a.unknown)
 	switch {
 	case err != nil:
-		t.end(undecided, textAnswer(wire.Ambiguous, reasonOf(err)))
+		a.end(undecided, textResponse(wire.Ambiguous, reasonOf(err)))
 	case version == 0:
 		b.unsure = true
-		t.end(sealed, wire.Answer{Code: wire.TimedOut})
+		a.end(sealed, wire.Response{Code: wire.TimedOut})
 	}
-	t.version = max(t.version, version)
+	a.version = max(a.version, version)
 }
 
 // end notes the outcome of a part. Of conditions that do not hold, the client hears of the first that was checked.
-func (t *try) end(o outcome, a wire.Answer) {
-	if o > t.outcome || o == conflict && t.outcome == conflict && wire.FailureOf(a.Payload).Step < wire.FailureOf(t.answer.Payload).Step {
-		t.outcome, t.answer = o, a
+func (a *attempt) end(o outcome, resp wire.Response) {
+	if o > a.outcome || o == conflict && a.outcome == conflict && wire.FailureOf(resp.Payload).Step < wire.FailureOf(a.response.Payload).Step {
+		a.outcome, a.response = o, resp
 	}
 }
 
-func conditionFailed(f wire.Failure, version uint64) wire.Answer {
-	return wire.Answer{Code: wire.ConditionFailed, Arg: version, Payload: f.Encode()}
+func conditionFailed(f wire.Failure, version uint64) wire.Response {
+	return wire.Response{Code: wire.ConditionFailed, Arg: version, Payload: f.Encode()}
 }
 
-// cut divides the batch into the participants of an attempt, or ends the attempt.
-func (b *batch) cut(ctx context.Context, t *try) {
+// divideAttempt divides the batch into the participants of an attempt, or ends the attempt.
+func (b *batch) divideAttempt(ctx context.Context, a *attempt) {
 	var err error
-	if t.pieces, err = b.c.cfg.Router.Cut(ctx, b.op.Value); err != nil {
-		t.end(failed, refusal(err))
+	if a.pieces, err = b.c.cfg.Router.Divide(ctx, b.op.Value); err != nil {
+		a.end(failed, refusal(err))
 		return
 	}
-	spans, bytes := make([]wire.Span, len(t.pieces)), 0
-	for i, p := range t.pieces {
+	spans, bytes := make([]wire.Span, len(a.pieces)), 0
+	for i, p := range a.pieces {
 		spans[i] = wire.Span{Start: slices.Clone(p.Span.Start), End: slices.Clone(p.Span.End)} // they outlive the request
 		bytes += len(p.Span.Start) + len(p.Span.End)
 		if len(p.Torn) > 0 { // the shard was split since the scan: the transaction reads again
-			t.end(conflict, conditionFailed(wire.Failure{Step: p.Torn[0]}, 0))
+			a.end(conflict, conditionFailed(wire.Failure{Step: p.Torn[0]}, 0))
 		}
 	}
 	if bytes > wire.MaxSpanBytes {
-		t.end(failed, textAnswer(wire.Invalid, fmt.Sprintf("the batch spans %d shards, and its first and last keys in them take "+
+		a.end(failed, textResponse(wire.Invalid, fmt.Sprintf("the batch spans %d shards, and its first and last keys in them take "+
 			"%d bytes, but the limit is %d: split the batch", len(spans), bytes, wire.MaxSpanBytes)))
 	}
-	t.spans = spans
+	a.spans = spans
 }
 
 // awaitTurn claims the keys of the contended participants, or ends the attempt. While it waits, the batch holds no locks and has
 // written nothing to any log, so a refusal under overload costs almost nothing.
-func (b *batch) awaitTurn(ctx context.Context, t *try, steppedAside bool) {
+func (b *batch) awaitTurn(ctx context.Context, a *attempt, steppedAside bool) {
 	if b.contended == nil {
-		b.predictConflicts(t)
+		b.predictConflicts(a)
 	}
-	for i, p := range t.pieces {
+	for i, p := range a.pieces {
 		if steppedAside && b.counters.Meets(wire.Spans{p.Span}) { // meeting a lock there would cost the claim that the batch has waited for
 			b.contended[i] = true
 		}
@@ -355,14 +355,14 @@ func (b *batch) awaitTurn(ctx context.Context, t *try, steppedAside bool) {
 		}
 		switch stalled, err := b.claimPiece(ctx, p); {
 		case stalled:
-			b.stall(t, i, err)
+			b.stall(a, i, err)
 			return
 		case errors.Is(err, router.ErrCrossShard):
-			t.end(recut, wire.Answer{Code: wire.TimedOut})
+			a.end(recut, wire.Response{Code: wire.TimedOut})
 			return
 		case errors.Is(err, router.ErrInvalid): // the Prepare decides
 		case err != nil:
-			t.end(failed, refusal(err))
+			a.end(failed, refusal(err))
 			return
 		}
 	}
@@ -370,12 +370,12 @@ func (b *batch) awaitTurn(ctx context.Context, t *try, steppedAside bool) {
 
 // predictConflicts marks the participants whose keys other batches of this node are writing. A participant is skipped if an
 // earlier one has as many writers, because these are probably the same batches, which the earlier claim already puts in order.
-func (b *batch) predictConflicts(t *try) {
+func (b *batch) predictConflicts(a *attempt) {
 	b.contended = make(map[int]bool)
 	if b.op.Arg == 0 { // otherwise the client has waited for its turn
 		var all overlap
 		most := 0
-		for i, p := range t.pieces {
+		for i, p := range a.pieces {
 			o := b.c.writers.overlap(p.Steps)
 			if o.most > most+most/4 {
 				b.contended[i], most = true, o.most
@@ -383,10 +383,10 @@ func (b *batch) predictConflicts(t *try) {
 			all = all.plus(o)
 		}
 		if all.byChance() {
-			b.expectMoreConflicts(t, all.shared)
+			b.expectMoreConflicts(a, all.shared)
 		}
 	}
-	for i, p := range t.pieces {
+	for i, p := range a.pieces {
 		if b.group && b.counters.Meets(wire.Spans{p.Span}) { // the previous turn of the group's line still has its locks
 			b.contended[i] = true
 		}
@@ -395,20 +395,20 @@ func (b *batch) predictConflicts(t *try) {
 }
 
 // prepares returns the Prepare requests of an attempt.
-func (b *batch) prepares(t *try) []wire.Op {
-	ops, spans := make([]wire.Op, len(t.pieces)), t.spans
-	for i, p := range t.pieces {
-		part := wire.Part{
-			ID: t.id, Number: uint16(i), Patience: b.patienceOf(t), Coordinator: b.c.cfg.Node, Client: b.client,
+func (b *batch) prepares(a *attempt) []wire.Op {
+	ops, spans := make([]wire.Op, len(a.pieces)), a.spans
+	for i, p := range a.pieces {
+		participant := wire.Participant{
+			ID: a.id, Number: uint16(i), RecoveryTimeout: b.recoveryTimeoutOf(a), Coordinator: b.c.cfg.Node, Client: b.client,
 			Spans: []wire.Span{spans[0], p.Span}, Steps: p.Steps,
 		}
 		if i == 0 {
-			part.Spans = spans
+			participant.Spans = spans
 		}
 		if i == 0 && !b.op.IsAnchored() {
-			part.Session = b.op.Session
+			participant.Session = b.op.Session
 		}
-		ops[i] = wire.Op{Code: wire.OpPrepare, Flags: b.op.Flags & wire.FlagReturnValue, Key: p.Span.Start, Arg: b.claim.Owner, Value: part.Encode()}
+		ops[i] = wire.Op{Code: wire.OpPrepare, Flags: b.op.Flags & wire.FlagReturnValue, Key: p.Span.Start, Arg: b.claim.Owner, Value: participant.Encode()}
 		if !b.ordered && (i < len(ops)-1 || b.startsTTL) { // whoever waits holds only lower keys (T6)
 			ops[i].Flags |= wire.FlagNoWait
 		}
@@ -416,98 +416,98 @@ func (b *batch) prepares(t *try) []wire.Op {
 	return ops
 }
 
-func (b *batch) patienceOf(t *try) time.Duration {
-	return b.patience + time.Duration(len(t.pieces))*patiencePerPart
+func (b *batch) recoveryTimeoutOf(a *attempt) time.Duration {
+	return b.recoveryTimeout + time.Duration(len(a.pieces))*timeoutPerParticipant
 }
 
 // prepare sends the Prepares of a try, all at once or one by one.
-func (b *batch) prepare(ctx context.Context, t *try, ops []wire.Op) {
+func (b *batch) prepare(ctx context.Context, a *attempt, ops []wire.Op) {
 	if b.ordered {
-		for i := 0; i < len(ops) && t.outcome == committed; i++ {
-			ctx, stop := b.limitPrepares(ctx, t, i, i)
-			a, err := b.c.cfg.Router.Do(ctx, ops[i])
+		for i := 0; i < len(ops) && a.outcome == committed; i++ {
+			ctx, stop := b.limitPrepares(ctx, a, i, i)
+			resp, err := b.c.cfg.Router.Do(ctx, ops[i])
 			stop()
-			b.take(t, i, a, err)
+			b.take(a, i, resp, err)
 		}
 		return
 	}
 	// A leader that hangs must leave time for the Seal at its successor.
-	ctx, cancel := context.WithTimeout(ctx, b.patienceOf(t))
+	ctx, cancel := context.WithTimeout(ctx, b.recoveryTimeoutOf(a))
 	defer cancel()
 	last := len(ops) - 1
-	ctx, stop := b.limitPrepares(ctx, t, 0, last)
+	ctx, stop := b.limitPrepares(ctx, a, 0, last)
 	defer stop()
 	mayWait := ops[last].Flags&wire.FlagNoWait == 0 // the last Prepare may be waiting for a lock
 	withdrawn := false
-	b.c.cfg.Router.DoEach(ctx, ops, func(i int, a wire.Answer, err error) {
-		if i == 0 && last > 0 && err == nil && a.Code == wire.OK {
-			b.c.round.Store(int64(b.c.cfg.Clock.Boot() - t.began))
+	b.c.cfg.Router.DoEach(ctx, ops, func(i int, resp wire.Response, err error) {
+		if i == 0 && last > 0 && err == nil && resp.Code == wire.OK {
+			b.c.round.Store(int64(b.c.cfg.Clock.Boot() - a.began))
 		}
 		if i == last {
-			if mayWait = false; withdrawn && err == nil && a.Code == wire.Sealed && a.Arg == 0 {
+			if mayWait = false; withdrawn && err == nil && resp.Code == wire.Sealed && resp.Arg == 0 {
 				return
 			}
 		}
-		if b.take(t, i, a, err); mayWait && !withdrawn && t.outcome != committed && ctx.Err() == nil {
+		if b.take(a, i, resp, err); mayWait && !withdrawn && a.outcome != committed && ctx.Err() == nil {
 			// The attempt has failed, so the last Prepare must not take a turn from batches that can still commit.
 			withdrawn = true
-			b.c.cfg.Router.Unclaim(ctx, router.Claim{Owner: b.claim.Owner, Keys: [][]byte{t.spans[last].Start}})
+			b.c.cfg.Router.Unclaim(ctx, router.Claim{Owner: b.claim.Owner, Keys: [][]byte{a.spans[last].Start}})
 		}
 	})
 }
 
 // take notes what has become of the Prepare of part i.
-func (b *batch) take(t *try, i int, a wire.Answer, err error) {
-	p, f := &t.pieces[i], wire.FailureOf(a.Payload)
+func (b *batch) take(a *attempt, i int, resp wire.Response, err error) {
+	p, f := &a.pieces[i], wire.FailureOf(resp.Payload)
 	switch {
 	case errors.Is(err, router.ErrAmbiguous):
-		t.locked, t.unknown = append(t.locked, t.spans[i]), append(t.unknown, i)
+		a.locked, a.unknown = append(a.locked, a.spans[i]), append(a.unknown, i)
 	case errors.Is(err, router.ErrCrossShard):
-		t.end(recut, wire.Answer{Code: wire.TimedOut})
+		a.end(recut, wire.Response{Code: wire.TimedOut})
 	case errors.Is(err, router.ErrTooLate) && !b.ordered: // the batch may have more time than this attempt
 		b.contended[i] = true
-		t.end(locked, refusal(err))
-	case err == nil && a.Code == wire.Sealed && a.Flags&wire.FlagLocked != 0:
-		t.end(drained, wire.Answer{Code: wire.TimedOut})
-	case b.adds() && (errors.Is(err, router.ErrUnavailable) || err == nil && a.Code == wire.Sealed && a.Arg == 0): // see limitPrepares
-		b.stall(t, i, err)
+		a.end(locked, refusal(err))
+	case err == nil && resp.Code == wire.Sealed && resp.Flags&wire.FlagLocked != 0:
+		a.end(drained, wire.Response{Code: wire.TimedOut})
+	case b.adds() && (errors.Is(err, router.ErrUnavailable) || err == nil && resp.Code == wire.Sealed && resp.Arg == 0): // see limitPrepares
+		b.stall(a, i, err)
 	case errors.Is(err, router.ErrUnavailable) && !b.ordered:
 		b.conflicts = maxConflicts // so that the other keys are not locked again and again while this shard is down
-		t.end(locked, refusal(err))
+		a.end(locked, refusal(err))
 	case err != nil:
-		t.end(failed, refusal(err))
-	case a.Code == wire.Expired, a.Flags&wire.FlagRecorded != 0:
-		t.end(answered, a)
-	case a.Code == wire.OK:
-		t.locked, t.version = append(t.locked, t.spans[i]), max(t.version, a.Arg)
-	case a.Code == wire.ConditionFailed && int(f.Step) < len(p.Indexes):
+		a.end(failed, refusal(err))
+	case resp.Code == wire.Expired, resp.Flags&wire.FlagRecorded != 0:
+		a.end(primaryResponded, resp)
+	case resp.Code == wire.OK:
+		a.locked, a.version = append(a.locked, a.spans[i]), max(a.version, resp.Arg)
+	case resp.Code == wire.ConditionFailed && int(f.Step) < len(p.Indexes):
 		f.Step = p.Indexes[f.Step]
-		t.end(conflict, conditionFailed(f, a.Arg))
-	case a.Code == wire.Sealed:
-		b.c.raiseBorn(a.Arg)
-		t.end(sealed, wire.Answer{Code: wire.TimedOut})
+		a.end(conflict, conditionFailed(f, resp.Arg))
+	case resp.Code == wire.Sealed:
+		b.c.raiseBorn(resp.Arg)
+		a.end(sealed, wire.Response{Code: wire.TimedOut})
 	default:
 		b.contended[i] = true
-		t.end(locked, a)
+		a.end(locked, resp)
 	}
 }
 
 // refusal is the answer to a batch of which a part has failed with a definite error.
-func refusal(err error) wire.Answer {
-	a := textAnswer(wire.Unavailable, reasonOf(err))
+func refusal(err error) wire.Response {
+	resp := textResponse(wire.Unavailable, reasonOf(err))
 	switch {
 	case errors.Is(err, router.ErrInvalid):
-		a.Code = wire.Invalid
+		resp.Code = wire.Invalid
 	case errors.Is(err, router.ErrTooLate):
-		a.Code, a.Flags = wire.Busy, wire.FlagTooLate
+		resp.Code, resp.Flags = wire.Busy, wire.FlagTooLate
 	case errors.Is(err, router.ErrOverloaded):
-		a.Code = wire.Busy
+		resp.Code = wire.Busy
 	case errors.Is(err, router.ErrDiskFull):
-		if a.Code = wire.DiskFull; !errors.Is(err, context.DeadlineExceeded) {
-			a.Arg = wire.DiskFullForGood
+		if resp.Code = wire.DiskFull; !errors.Is(err, context.DeadlineExceeded) {
+			resp.Arg = wire.DiskFullForGood
 		}
 	}
-	return a
+	return resp
 }
 
 // reasonOf names the shard that has failed and why, without a routing key.
@@ -524,7 +524,7 @@ func reasonOf(err error) string {
 
 // newID names a try. It is born above every seal floor that this node has met, whatever its clock says.
 func (c *Coordinator) newID() (id wire.TxnID) {
-	c.raiseBorn(wire.StampAt(c.cfg.Clock.Wall()))
+	c.raiseBorn(wire.TimestampAt(c.cfg.Clock.Wall()))
 	binary.BigEndian.PutUint64(id[:], c.born.Add(1))
 	binary.BigEndian.PutUint64(id[8:], rand.Uint64())
 	return id

@@ -25,13 +25,13 @@ func (proposesNothing) Lookup(_ context.Context, key []byte, _ bool) ([]router.R
 	return []router.Route{{Desc: d, Leader: 1}}, nil
 }
 
-func (p proposesNothing) Send(_ context.Context, _ base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
-	a := wire.Answer{Code: wire.OK}
+func (p proposesNothing) Send(_ context.Context, _ base.StoreID, op *wire.Op, done func(wire.Response, error)) {
+	resp := wire.Response{Code: wire.OK}
 	if op.Code == wire.OpPrepare {
 		p.prepared()
-		a.Code = wire.Unavailable
+		resp.Code = wire.Unavailable
 	}
-	done(a, nil)
+	done(resp, nil)
 }
 
 // Shortly before a deadline, the router has no time for a pause, and fails at once.
@@ -56,7 +56,7 @@ func TestABatchDoesNotSpinUntilItsDeadline(t *testing.T) {
 
 		last := b.attempts(ctx)
 		if last.outcome == committed || b.stalls == 0 || prepares > most {
-			t.Errorf("the outcome is %s (%s), after %d stalls and %d Prepares", last.outcome, last.answer.Payload, b.stalls, prepares)
+			t.Errorf("the outcome is %s (%s), after %d stalls and %d Prepares", last.outcome, last.response.Payload, b.stalls, prepares)
 		}
 	})
 }

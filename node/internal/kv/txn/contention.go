@@ -88,11 +88,11 @@ const claimsPerConflict = 4
 
 // expectMoreConflicts marks all participants as contended if the batch has so many known conflicts that it probably has others, with the
 // batches of other coordinators. One of those would abort the attempt, and waste two log entries in each of its other shards.
-func (b *batch) expectMoreConflicts(t *try, known int) {
-	if known < 2 || len(t.pieces) > known*claimsPerConflict || b.adds() { // a counter must not be held for so long
+func (b *batch) expectMoreConflicts(a *attempt, known int) {
+	if known < 2 || len(a.pieces) > known*claimsPerConflict || b.adds() { // a counter must not be held for so long
 		return
 	}
-	for i := range t.pieces {
+	for i := range a.pieces {
 		b.contended[i] = true
 	}
 }
@@ -139,7 +139,7 @@ func (c *Coordinator) waitLimit() time.Duration {
 
 // waitLimit grows with the batch, whose own Prepares may delay the requests of limitPrepares, and with each stall.
 func (b *batch) waitLimit() time.Duration {
-	return (b.c.waitLimit() + time.Duration(len(b.op.Value)>>10)*patiencePerKiB) << min(b.stalls, maxDoublings)
+	return (b.c.waitLimit() + time.Duration(len(b.op.Value)>>10)*timeoutPerKiB) << min(b.stalls, maxDoublings)
 }
 
 // separate returns a step for each counter among some steps, and the steps on the other keys. Counters beyond maxAdds count as other
@@ -161,18 +161,18 @@ func (b *batch) separate(steps []byte) (counters [][]byte, others []byte) {
 }
 
 // stall ends an attempt that has waited too long for participant i. err is nil if its Prepare was withdrawn.
-func (b *batch) stall(t *try, i int, err error) {
-	b.blocked, b.contended[i] = append(b.blocked, t.pieces[i].Steps...), true
-	a := wire.Answer{Code: wire.TimedOut}
+func (b *batch) stall(a *attempt, i int, err error) {
+	b.blocked, b.contended[i] = append(b.blocked, a.pieces[i].Steps...), true
+	resp := wire.Response{Code: wire.TimedOut}
 	if err != nil {
-		a = refusal(err)
+		resp = refusal(err)
 	}
-	t.end(locked, a)
+	a.end(locked, resp)
 }
 
 // stepAside waits until the keys of some steps have been free. The batch must hold nothing. It is left with brief claims.
 func (b *batch) stepAside(ctx context.Context, steps []byte) error {
-	pieces, err := b.c.cfg.Router.Cut(ctx, steps)
+	pieces, err := b.c.cfg.Router.Divide(ctx, steps)
 	if err != nil {
 		return err
 	}
@@ -216,13 +216,13 @@ func (b *batch) stepAside(ctx context.Context, steps []byte) error {
 func (b *batch) claimPiece(ctx context.Context, p router.Piece) (stalled bool, err error) {
 	routes := b.c.cfg.Router
 	if !b.adds() {
-		return false, routes.ExtendClaim(ctx, &b.claim, p, b.patience)
+		return false, routes.ExtendClaim(ctx, &b.claim, p, b.recoveryTimeout)
 	}
 	// A claim replaces the owner's last one in its shard. So this must not follow stepAside there, but the whole piece can follow this.
 	counters, others := b.separate(p.Steps)
 	if len(counters) > 0 && !b.claimsCounter && !slices.ContainsFunc(b.claim.Keys, p.Span.Contains) {
 		b.claimsCounter = true
-		err := routes.ExtendClaim(ctx, &b.claim, router.Piece{Span: p.Span, Steps: counters[0]}, b.patience)
+		err := routes.ExtendClaim(ctx, &b.claim, router.Piece{Span: p.Span, Steps: counters[0]}, b.recoveryTimeout)
 		if whole := len(counters) == 1 && others == nil; err != nil || whole || b.conflicts == 0 {
 			return false, err
 		}
@@ -232,7 +232,7 @@ func (b *batch) claimPiece(ctx context.Context, p router.Piece) (stalled bool, e
 	brief, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer time.AfterFunc(b.waitLimit(), cancel).Stop()
-	err = routes.ExtendClaim(brief, &b.claim, p, b.patience)
+	err = routes.ExtendClaim(brief, &b.claim, p, b.recoveryTimeout)
 	return err != nil && brief.Err() != nil && ctx.Err() == nil, err
 }
 
@@ -240,14 +240,14 @@ func (b *batch) claimPiece(ctx context.Context, p router.Piece) (stalled bool, e
 // deadline would leave the outcome of a slow Prepare unknown. So it withdraws those that still wait for a lock, which does nothing to
 // the others, and ends the returned context only if a shard turns out to have no leader. It first lets the router choose the moment,
 // because a Prepare that is on its way to a follower would get an unknown outcome too.
-func (b *batch) limitPrepares(ctx context.Context, t *try, first, last int) (_ context.Context, stop func()) {
+func (b *batch) limitPrepares(ctx context.Context, a *attempt, first, last int) (_ context.Context, stop func()) {
 	if !b.adds() {
 		return ctx, func() {}
 	}
 	var withdrawals []wire.Op
 	for i := first; i <= last; i++ {
-		key := wire.SpanOf(t.spans[i].Start)
-		onlyLowestCounter := len(b.counters) > 0 && bytes.Equal(key.Start, b.counters[0].Start) && bytes.Equal(key.End, t.spans[i].End)
+		key := wire.SpanOf(a.spans[i].Start)
+		onlyLowestCounter := len(b.counters) > 0 && bytes.Equal(key.Start, b.counters[0].Start) && bytes.Equal(key.End, a.spans[i].End)
 		if !onlyLowestCounter || i < last { // otherwise no counter is locked while it waits
 			withdrawals = append(withdrawals, wire.Op{Code: wire.OpClaim, Key: key.Start, Arg: b.claim.Owner})
 		}

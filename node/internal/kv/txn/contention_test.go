@@ -40,12 +40,12 @@ func TestOnlyBatchesThatOverlapByChanceClaimAllParticipants(t *testing.T) {
 			for i := range 40 {
 				removals = append(removals, b.c.writers.add(tc.other(i)))
 			}
-			attempt := &try{}
+			a := &attempt{}
 			for i := range tc.participants {
 				first, end := 100*i/tc.participants, 100*(i+1)/tc.participants
-				attempt.pieces = append(attempt.pieces, router.Piece{Steps: putsOf(first, end-first)})
+				a.pieces = append(a.pieces, router.Piece{Steps: putsOf(first, end-first)})
 			}
-			b.predictConflicts(attempt)
+			b.predictConflicts(a)
 			if all := len(b.contended) == tc.participants; all != tc.claimsAll {
 				t.Errorf("the batch claims %d of %d participants", len(b.contended), tc.participants)
 			}

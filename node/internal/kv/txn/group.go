@@ -57,9 +57,9 @@ type member struct {
 
 // verdict tells a member what has become of it.
 type verdict struct {
-	answer *wire.Answer // nil: it has to run alone
-	unsure bool         // see batch.unsure
-	reason string       // why there is no answer
+	response *wire.Response // nil: it has to run alone
+	unsure   bool           // see batch.unsure
+	reason   string         // why there is no answer
 }
 
 // The reasons why a batch that adds to a counter runs alone, as shardd_txn_fallbacks_total reports them.
@@ -168,7 +168,7 @@ func (ls *lines) take(l *line) []*member {
 }
 
 // awaitGroup commits a batch that adds to a counter in a group if that helps. If it returns no answer, the caller has to run the batch.
-func (b *batch) awaitGroup(ctx context.Context) *wire.Answer {
+func (b *batch) awaitGroup(ctx context.Context) *wire.Response {
 	m, reason := newMember(ctx, b)
 	if _, others := b.separate(b.op.Value); b.adds() && b.c.awaited.overlap(others).shared > 0 { // it would only stall an attempt too
 		b.blocked, reason = others, cmp.Or(reason, mustWait)
@@ -184,11 +184,11 @@ func (b *batch) awaitGroup(ctx context.Context) *wire.Answer {
 			}
 		}
 	}
-	if v.answer == nil && v.reason != "" {
+	if v.response == nil && v.reason != "" {
 		b.c.metrics.fallback("group", v.reason)
 	}
 	b.unsure = v.unsure
-	return v.answer
+	return v.response
 }
 
 // waitInLine returns the verdict of a member. That is empty if the member has the turn itself, or has run out of time in the line.
@@ -205,7 +205,7 @@ func (b *batch) waitInLine(ctx context.Context, m *member) verdict {
 		if b.c.lines.leave(l, m) {
 			return verdict{}
 		}
-		return verdict{answer: new(textAnswer(wire.Ambiguous, "a shard did not respond in time"))}
+		return verdict{response: new(textResponse(wire.Ambiguous, "a shard did not respond in time"))}
 	}
 }
 
@@ -245,24 +245,24 @@ func (c *Coordinator) runGroup(waiting []*member, passTurn func()) {
 	b.op.Value = appendSums(b.op.Value, members)
 	ctx, cancel := context.WithDeadline(c.ctx, deadline)
 	defer cancel()
-	t := b.attempts(ctx)
+	a := b.attempts(ctx)
 	v := verdict{unsure: b.unsure, reason: groupAborted}
-	if t.outcome == locked {
+	if a.outcome == locked {
 		v.reason = mustWait
 	}
-	if t.outcome == committed && len(members) > 1 {
+	if a.outcome == committed && len(members) > 1 {
 		c.metrics.grouped.Add(float64(len(members)))
 	}
-	if t.outcome == committed || t.outcome == undecided {
-		v.answer = new(t.answer)
-		defer b.finish(t)
+	if a.outcome == committed || a.outcome == undecided {
+		v.response = new(a.response)
+		defer b.finish(a)
 	} else {
-		b.finish(t)
+		b.finish(a)
 	}
-	if t.outcome != committed {
+	if a.outcome != committed {
 		b.unclaim(ctx)
 	}
-	if i := failedMember(t, members); i >= 0 && !b.unsure && len(members) > 1 {
+	if i := failedMember(a, members); i >= 0 && !b.unsure && len(members) > 1 {
 		// Only that member runs alone. The others keep the turn.
 		members[i].verdict <- v
 		c.running.Go(func() { c.runGroup(slices.Delete(members, i, i+1), passTurn) })
@@ -297,11 +297,11 @@ func appendSums(steps []byte, members []*member) []byte {
 }
 
 // failedMember returns the member whose own step has failed an attempt, or -1.
-func failedMember(t *try, members []*member) int {
-	if t.outcome != conflict {
+func failedMember(a *attempt, members []*member) int {
+	if a.outcome != conflict {
 		return -1
 	}
-	step := wire.FailureOf(t.answer.Payload).Step
+	step := wire.FailureOf(a.response.Payload).Step
 	for i, m := range members {
 		if step < m.count {
 			return i

@@ -16,53 +16,53 @@ import (
 // This takes reading eight keys and changing one from 1.09 to 0.50 of etcd's CPU time (peers atomic --only cost).
 
 // recheckTimeout bounds the time for which a silent shard keeps the keys of an intent locked.
-const recheckTimeout = basePatience / 2
+const recheckTimeout = baseRecoveryTimeout / 2
 
 // commitWithIntent returns false if nothing has happened, and the batch needs two-phase commit.
-func (b *batch) commitWithIntent(ctx context.Context) (wire.Answer, bool) {
-	a, obstacle := b.tryIntent(ctx)
+func (b *batch) commitWithIntent(ctx context.Context) (wire.Response, bool) {
+	resp, obstacle := b.tryIntent(ctx)
 	if obstacle != "" {
 		b.c.metrics.fallback("intent", obstacle)
-	} else if a.Code == wire.OK {
+	} else if resp.Code == wire.OK {
 		b.c.metrics.intents.Inc()
 	}
-	return a, obstacle == ""
+	return resp, obstacle == ""
 }
 
 // tryIntent returns the result of the batch, or the reason why it cannot have an intent.
-func (b *batch) tryIntent(ctx context.Context) (a wire.Answer, obstacle string) {
+func (b *batch) tryIntent(ctx context.Context) (resp wire.Response, obstacle string) {
 	own, reads, ok := b.divide()
 	if !ok || b.op.Flags&^wire.FlagSession != wire.FlagAnchored || b.op.Low {
-		return a, "steps"
+		return resp, "steps"
 	}
 	intent := b.c.cfg.Store.Intend(&own)
 	if intent == nil {
-		return a, "locked"
+		return resp, "locked"
 	}
-	a = b.recheck(ctx, reads, intent.Version())
-	if a.Code == wire.ConditionFailed {
+	resp = b.recheck(ctx, reads, intent.Version())
+	if resp.Code == wire.ConditionFailed {
 		intent.Release()
-		return a, ""
-	} else if a.Code != wire.OK {
+		return resp, ""
+	} else if resp.Code != wire.OK {
 		intent.Release()
-		return a, "recheck"
+		return resp, "recheck"
 	}
 	deadline, _ := ctx.Deadline()
 	select {
-	case a = <-intent.Commit(a.Arg, time.Until(deadline)):
-		if a.Code.IsResult() || a.Code == wire.Ambiguous || a.Code == wire.Expired {
-			return a, ""
+	case resp = <-intent.Commit(resp.Arg, time.Until(deadline)):
+		if resp.Code.IsResult() || resp.Code == wire.Ambiguous || resp.Code == wire.Expired {
+			return resp, ""
 		}
-		return a, "refused"
+		return resp, "refused"
 	case <-ctx.Done():
-		return textAnswer(wire.Ambiguous, "the deadline passed before the write was committed"), ""
+		return textResponse(wire.Ambiguous, "the deadline passed before the write was committed"), ""
 	}
 }
 
 // remoteRead is a condition on another shard.
 type remoteRead struct {
 	wire.Sub
-	before uint64 // see wire.Stamps
+	before uint64 // see wire.Timestamps
 }
 
 // mayComeAndGo reports whether the condition can be true twice, and false in between.
@@ -93,7 +93,7 @@ func (b *batch) divide() (own wire.Op, reads []remoteRead, ok bool) {
 // recheck returns OK if all reads were true at one instant during the call. Arg is then at least the version of each write that they
 // have seen. The instant is the start of the last round. A row's version shows that it has not changed since the client read it, but
 // an absent key or a range needs an earlier round (T9). Later writes in the shards that were read get versions above version (T20).
-func (b *batch) recheck(ctx context.Context, reads []remoteRead, version uint64) wire.Answer {
+func (b *batch) recheck(ctx context.Context, reads []remoteRead, version uint64) wire.Response {
 	ctx, cancel := context.WithTimeout(ctx, recheckTimeout)
 	defer cancel()
 	var floor uint64
@@ -107,29 +107,29 @@ func (b *batch) recheck(ctx context.Context, reads []remoteRead, version uint64)
 			}
 		}
 		failed, unknown := false, false
-		b.c.cfg.Router.DoEach(ctx, ops, func(i int, a wire.Answer, err error) {
+		b.c.cfg.Router.DoEach(ctx, ops, func(i int, resp wire.Response, err error) {
 			rd := asked[i]
-			if err != nil || a.Code == wire.ConditionFailed || a.Flags&wire.FlagMore != 0 {
+			if err != nil || resp.Code == wire.ConditionFailed || resp.Flags&wire.FlagMore != 0 {
 				unknown = true
 				return
 			}
 			if rd.mayComeAndGo() {
-				stamps := a.CutStamps()
-				unknown = unknown || (last && stamps.Removed > rd.before)
-				rd.before = stamps.Before
-				floor = max(floor, stamps.Removed)
+				timestamps := resp.CutTimestamps()
+				unknown = unknown || (last && timestamps.Removed > rd.before)
+				rd.before = timestamps.Before
+				floor = max(floor, timestamps.Removed)
 			}
-			failed = failed || !rd.holds(&a)
+			failed = failed || !rd.holds(&resp)
 			floor = max(floor, rd.Arg)
 		})
 		switch {
 		case failed:
 			return conditionFailed(wire.Failure{}, 0)
 		case unknown:
-			return wire.Answer{Code: wire.Unavailable}
+			return wire.Response{Code: wire.Unavailable}
 		}
 	}
-	return wire.Answer{Code: wire.OK, Arg: floor}
+	return wire.Response{Code: wire.OK, Arg: floor}
 }
 
 func (rd *remoteRead) op(version uint64, issuer base.StoreID) wire.Op {
@@ -140,18 +140,18 @@ func (rd *remoteRead) op(version uint64, issuer base.StoreID) wire.Op {
 		op.Arg = wire.ScanArg(rd.Rows()+1, 0)
 	}
 	if rd.mayComeAndGo() {
-		op.Flags |= wire.FlagStamps
+		op.Flags |= wire.FlagTimestamps
 	}
 	return op
 }
 
 // holds evaluates the condition on the complete result of op, without its stamps.
-func (rd *remoteRead) holds(a *wire.Answer) bool {
+func (rd *remoteRead) holds(resp *wire.Response) bool {
 	if rd.Code != wire.OpCheckRange {
-		return a.Arg == rd.Arg
+		return resp.Arg == rd.Arg
 	}
 	rows := uint32(0)
-	for rest := a.Payload; len(rest) > 0; rows++ {
+	for rest := resp.Payload; len(rest) > 0; rows++ {
 		var row wire.Row
 		var err error
 		if rest, err = wire.DecodeRow(rest, &row); err != nil || row.Version > rd.Arg {

@@ -21,18 +21,18 @@ import (
 
 const (
 	recoverLook = 100 * time.Millisecond
-	// forgetPatience is the patience with a record that locks nothing any more.
-	forgetPatience = 5 * time.Second
-	maxRecoveries  = 256 // at a time
+	// forgetTimeout is the patience with a record that locks nothing any more.
+	forgetTimeout = 5 * time.Second
+	maxRecoveries = 256 // at a time
 )
 
 // watched is a try that has records on this node.
 type watched struct {
-	since   time.Duration
-	tried   time.Duration // when its last recovery began
-	part    *wire.Part    // one that is overdue at this look, or nil
-	seen    bool          // at this look
-	running atomic.Bool
+	since       time.Duration
+	tried       time.Duration     // when its last recovery began
+	participant *wire.Participant // one that is overdue at this look, or nil
+	seen        bool              // at this look
+	running     atomic.Bool
 }
 
 func (c *Coordinator) recoverLoop(ctx context.Context) {
@@ -40,18 +40,18 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 	defer wg.Wait()
 	var running atomic.Int32
 	logs := rate.NewLimiter(1, 10)
-	tries := c.watching.tries
+	attempts := c.watching.attempts
 	for {
-		if len(tries) == 0 {
-			ctxutil.Await(ctx, c.cfg.Store.PartsAppeared())
+		if len(attempts) == 0 {
+			ctxutil.Await(ctx, c.cfg.Store.ParticipantsAppeared())
 		}
 		if !ctxutil.Sleep(ctx, recoverLook) {
 			return
 		}
 		now := c.cfg.Clock.Boot()
-		due := c.overdue(tries, now)
+		due := c.overdue(attempts, now)
 		for _, w := range due[:min(len(due), maxRecoveries-int(running.Load()))] {
-			p, age := w.part, (now - w.since).Round(time.Millisecond)
+			p, age := w.participant, (now - w.since).Round(time.Millisecond)
 			w.tried = now
 			w.running.Store(true)
 			running.Add(1)
@@ -77,7 +77,7 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 func (c *Coordinator) SeenFor(id wire.TxnID) time.Duration {
 	c.watching.Lock()
 	defer c.watching.Unlock()
-	if w := c.watching.tries[id]; w != nil {
+	if w := c.watching.attempts[id]; w != nil {
 		return c.cfg.Clock.Boot() - w.since
 	}
 	return 0
@@ -85,40 +85,40 @@ func (c *Coordinator) SeenFor(id wire.TxnID) time.Duration {
 
 // overdue brings tries up to date and returns those that are to be recovered here. Those that were tried last come last,
 // so that batches with a shard that is down do not keep the others waiting.
-func (c *Coordinator) overdue(tries map[wire.TxnID]*watched, now time.Duration) (due []*watched) {
+func (c *Coordinator) overdue(attempts map[wire.TxnID]*watched, now time.Duration) (due []*watched) {
 	c.watching.Lock()
 	defer c.watching.Unlock()
-	for _, w := range tries {
-		w.seen, w.part = false, nil
+	for _, w := range attempts {
+		w.seen, w.participant = false, nil
 	}
 	var oldest time.Duration
-	for _, s := range c.cfg.Store.Parts() {
-		for _, p := range s.Parts.All() {
-			w := tries[p.ID]
+	for _, s := range c.cfg.Store.Participants() {
+		for _, p := range s.Participants.All() {
+			w := attempts[p.ID]
 			if w == nil {
 				w = &watched{since: now}
-				tries[p.ID] = w
+				attempts[p.ID] = w
 			}
 			if w.seen = true; !s.Leads {
 				continue
 			}
-			patience := p.Patience + forgetPatience
+			recoveryTimeout := p.RecoveryTimeout + forgetTimeout
 			if len(p.Steps) > 0 {
-				patience, oldest = p.Patience, max(oldest, now-w.since)
+				recoveryTimeout, oldest = p.RecoveryTimeout, max(oldest, now-w.since)
 			}
-			if w.part == nil && now-w.since >= patience && now-w.tried >= basePatience/2 && !w.running.Load() {
-				w.part, due = &p.Part, append(due, w)
+			if w.participant == nil && now-w.since >= recoveryTimeout && now-w.tried >= baseRecoveryTimeout/2 && !w.running.Load() {
+				w.participant, due = &p.Participant, append(due, w)
 			}
 		}
 	}
-	maps.DeleteFunc(tries, func(_ wire.TxnID, w *watched) bool { return !w.seen })
+	maps.DeleteFunc(attempts, func(_ wire.TxnID, w *watched) bool { return !w.seen })
 	c.metrics.oldest.Set(oldest.Seconds())
 	slices.SortFunc(due, func(a, b *watched) int { return cmp.Compare(a.tried, b.tried) })
 	return due
 }
 
 // recover ends the try that a record belongs to.
-func (c *Coordinator) recover(ctx context.Context, p *wire.Part) (outcome string, err error) {
+func (c *Coordinator) recover(ctx context.Context, p *wire.Participant) (outcome string, err error) {
 	spans, version, err := c.decide(ctx, p)
 	if err != nil {
 		return "failed", err
@@ -128,7 +128,7 @@ func (c *Coordinator) recover(ctx context.Context, p *wire.Part) (outcome string
 	defer cancel()
 	// A piece that a split has cut off comes first, or it would wait behind a shard that is down.
 	all := spans
-	if p.State == wire.PartPiece {
+	if p.State == wire.ParticipantPiece {
 		for _, s := range wire.Steps(p.Steps) {
 			all = append([]wire.Span{wire.SpanOf(s.Key)}, spans...)
 			break
@@ -149,22 +149,22 @@ func (c *Coordinator) recover(ctx context.Context, p *wire.Part) (outcome string
 
 // decide returns the version of a try, 0 if it is aborted or over, and the spans of its parts as far as they are known.
 // Only the head lists them all.
-func (c *Coordinator) decide(ctx context.Context, p *wire.Part) (spans []wire.Span, version uint64, err error) {
+func (c *Coordinator) decide(ctx context.Context, p *wire.Participant) (spans []wire.Span, version uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	head, err := c.Seal(ctx, p.ID, 0, p.Spans[0].Start)
+	primary, err := c.Seal(ctx, p.ID, 0, p.Spans[0].Start)
 	switch {
-	case err != nil || head == nil:
+	case err != nil || primary == nil:
 		return []wire.Span{p.Span()}, 0, err
-	case head.State == wire.PartCommitted || len(head.Spans) == 1:
-		return head.Spans, head.Version, nil
+	case primary.State == wire.ParticipantCommitted || len(primary.Spans) == 1:
+		return primary.Spans, primary.Version, nil
 	}
 	var others []int
-	for n := 1; n < len(head.Spans); n++ {
+	for n := 1; n < len(primary.Spans); n++ {
 		others = append(others, n)
 	}
-	if version, err = c.seal(ctx, p.ID, head.Spans, others); version != 0 {
-		version = max(version, head.Version)
+	if version, err = c.seal(ctx, p.ID, primary.Spans, others); version != 0 {
+		version = max(version, primary.Version)
 	}
-	return head.Spans, version, err
+	return primary.Spans, version, err
 }

@@ -17,19 +17,19 @@ const resolveTimeout = 3 * time.Second
 
 // Seal returns the record of a part without its steps, or nil if the part is not prepared. It never will be then. Once
 // a batch is resolved in all its shards, nil may be the answer even though the batch has happened.
-func (c *Coordinator) Seal(ctx context.Context, id wire.TxnID, number int, anchor []byte) (*wire.Part, error) {
-	return sealAnswer(c.cfg.Router.Do(ctx, sealOp(id, number, anchor)))
+func (c *Coordinator) Seal(ctx context.Context, id wire.TxnID, number int, anchor []byte) (*wire.Participant, error) {
+	return sealResponse(c.cfg.Router.Do(ctx, sealOp(id, number, anchor)))
 }
 
 func sealOp(id wire.TxnID, number int, anchor []byte) wire.Op {
 	return wire.Op{Code: wire.OpSeal, Key: anchor, Arg: uint64(number), Value: id[:]}
 }
 
-func sealAnswer(a wire.Answer, err error) (*wire.Part, error) {
-	if err != nil || a.Code != wire.OK {
+func sealResponse(resp wire.Response, err error) (*wire.Participant, error) {
+	if err != nil || resp.Code != wire.OK {
 		return nil, err
 	}
-	p, err := wire.DecodePart(a.Payload)
+	p, err := wire.DecodeParticipant(resp.Payload)
 	return &p, err
 }
 
@@ -40,15 +40,15 @@ func (c *Coordinator) seal(ctx context.Context, id wire.TxnID, spans []wire.Span
 	for i, n := range numbers {
 		ops[i] = sealOp(id, n, spans[n].Start)
 	}
-	answers, errs := c.cfg.Router.DoMany(ctx, ops)
+	responses, errs := c.cfg.Router.DoMany(ctx, ops)
 	missing := false
-	for i := range answers {
-		switch p, failure := sealAnswer(answers[i], errs[i]); {
+	for i := range responses {
+		switch p, failure := sealResponse(responses[i], errs[i]); {
 		case failure != nil:
 			err = cmp.Or(err, failure)
 		case p == nil:
 			missing = true
-		case p.State == wire.PartCommitted:
+		case p.State == wire.ParticipantCommitted:
 			return p.Version, nil
 		default:
 			version = max(version, p.Version)
@@ -67,10 +67,10 @@ func (c *Coordinator) resolve(ctx context.Context, id wire.TxnID, spans []wire.S
 		for i, s := range spans {
 			ops[i] = wire.Op{Code: wire.OpResolve, Key: s.Start, Arg: version, Value: id[:]}
 		}
-		answers, errs := c.cfg.Router.DoMany(ctx, ops)
+		responses, errs := c.cfg.Router.DoMany(ctx, ops)
 		var rest []wire.Span
 		for i, s := range spans {
-			switch reach := answers[i].Payload; {
+			switch reach := responses[i].Payload; {
 			case errs[i] != nil:
 				err = cmp.Or(err, errs[i])
 			case bytes.Compare(reach, s.Start) <= 0:
@@ -84,8 +84,8 @@ func (c *Coordinator) resolve(ctx context.Context, id wire.TxnID, spans []wire.S
 	return err
 }
 
-// resolvedPart is a record that its shard may forget.
-type resolvedPart struct {
+// resolvedParticipant is a record that its shard may forget.
+type resolvedParticipant struct {
 	id     wire.TxnID
 	anchor []byte
 }
@@ -102,7 +102,7 @@ func (c *Coordinator) forget(id wire.TxnID, spans []wire.Span) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range spans[:min(len(spans), maxResolved-len(c.mu.resolved))] {
-		c.mu.resolved = append(c.mu.resolved, resolvedPart{id, bytes.Clone(s.Start)})
+		c.mu.resolved = append(c.mu.resolved, resolvedParticipant{id, bytes.Clone(s.Start)})
 	}
 	ctxutil.Poke(c.wake)
 }
@@ -110,20 +110,20 @@ func (c *Coordinator) forget(id wire.TxnID, spans []wire.Span) {
 func (c *Coordinator) forgetLoop(ctx context.Context) {
 	for ctxutil.Await(ctx, c.wake) && ctxutil.Sleep(ctx, forgetPause) {
 		c.mu.Lock()
-		parts := c.mu.resolved
+		participants := c.mu.resolved
 		c.mu.resolved = nil
 		c.mu.Unlock()
-		c.sendForgets(ctx, parts)
+		c.sendForgets(ctx, participants)
 	}
 }
 
 // sendForgets does not look at the answers: recovery finds a record that is left.
-func (c *Coordinator) sendForgets(ctx context.Context, parts []resolvedPart) {
+func (c *Coordinator) sendForgets(ctx context.Context, participants []resolvedParticipant) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	var ops []wire.Op
 	at := make(map[base.ShardID]int)
-	for _, p := range parts {
+	for _, p := range participants {
 		rt, err := c.cfg.Router.Locate(ctx, p.anchor)
 		if err != nil {
 			continue

@@ -14,7 +14,7 @@ import (
 
 // afterRaising returns a function that calls done with the answer to a batch, once later stamped puts of its prefixes will get higher
 // versions. That also holds for an answer from a session record, whose first coordinator may have died. The function does not block.
-func (c *Coordinator) afterRaising(steps []byte, timeout time.Duration, done func(wire.Answer)) func(wire.Answer) {
+func (c *Coordinator) afterRaising(steps []byte, timeout time.Duration, done func(wire.Response)) func(wire.Response) {
 	var keys [][]byte // one for each run of steps with the same prefix
 	for _, key := range wire.Placeholders(steps) {
 		if n := len(keys); n == 0 || !bytes.Equal(wire.WithoutPlaceholder(key), wire.WithoutPlaceholder(keys[n-1])) {
@@ -25,18 +25,18 @@ func (c *Coordinator) afterRaising(steps []byte, timeout time.Duration, done fun
 		return done
 	}
 	deadline := time.Now().Add(timeout)
-	return func(a wire.Answer) {
-		if a.Code != wire.OK {
-			done(a)
+	return func(resp wire.Response) {
+		if resp.Code != wire.OK {
+			done(resp)
 			return
 		}
 		c.running.Go(func() {
 			ctx, cancel := context.WithDeadline(c.ctx, deadline)
 			defer cancel()
-			if err := c.raiseFloors(ctx, keys, a.Arg); err != nil {
-				a = textAnswer(wire.Ambiguous, reasonOf(err))
+			if err := c.raiseFloors(ctx, keys, resp.Arg); err != nil {
+				resp = textResponse(wire.Ambiguous, reasonOf(err))
 			}
-			done(a)
+			done(resp)
 		})
 	}
 }
@@ -49,7 +49,7 @@ func (c *Coordinator) raiseFloors(ctx context.Context, keys [][]byte, version ui
 		reads[i] = wire.Op{Code: wire.OpGet, Key: key, Past: wire.Recheck, At: version}
 	}
 	var refused []wire.Span
-	c.cfg.Router.DoEach(ctx, reads, func(i int, _ wire.Answer, err error) {
+	c.cfg.Router.DoEach(ctx, reads, func(i int, _ wire.Response, err error) {
 		if err != nil {
 			refused = append(refused, wire.SpanOf(keys[i]))
 		}

@@ -61,11 +61,11 @@ type Coordinator struct {
 	mu struct {
 		sync.Mutex
 		closed   bool
-		resolved []resolvedPart
+		resolved []resolvedParticipant
 	}
 	watching struct {
 		sync.Mutex
-		tries map[wire.TxnID]*watched // only recoverLoop changes it
+		attempts map[wire.TxnID]*watched // only recoverLoop changes it
 	}
 }
 
@@ -75,7 +75,7 @@ func New(cfg Config) *Coordinator {
 	c.lines.of = make(map[string]*line)
 	c.writers.init()
 	c.awaited.init()
-	c.watching.tries = make(map[wire.TxnID]*watched)
+	c.watching.attempts = make(map[wire.TxnID]*watched)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c
 }
@@ -104,9 +104,9 @@ func (c *Coordinator) Drain(limit time.Duration) {
 const defaultTimeout = 10 * time.Second
 
 // Coordinate runs a valid Transact for a client at an address, and calls done once with its answer. It does not block.
-func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Answer)) {
-	if a, ok := c.cfg.Store.Coordinates(&op); !ok {
-		done(a)
+func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Response)) {
+	if resp, ok := c.cfg.Store.Coordinates(&op); !ok {
+		done(resp)
 		return
 	}
 	timeout := cmp.Or(time.Duration(op.Timeout)*time.Millisecond, defaultTimeout)
@@ -116,30 +116,30 @@ func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Answe
 	if !closed {
 		c.running.Go(func() {
 			ctxutil.GrowStack()
-			b.run(timeout, c.afterRaising(op.Value, timeout, func(a wire.Answer) {
-				if a.Code == wire.OK { // the client takes this node for one that can confirm the version (T25)
-					c.cfg.Store.RaiseFloor(a.Arg)
+			b.run(timeout, c.afterRaising(op.Value, timeout, func(resp wire.Response) {
+				if resp.Code == wire.OK { // the client takes this node for one that can confirm the version (T25)
+					c.cfg.Store.RaiseFloor(resp.Arg)
 				}
-				done(a)
+				done(resp)
 			}))
 		})
 	}
 	c.mu.Unlock()
 	if closed {
-		done(textAnswer(wire.Unavailable, "the node is stopping"))
+		done(textResponse(wire.Unavailable, "the node is stopping"))
 	}
 }
 
-func textAnswer(code wire.Code, text string) wire.Answer {
-	return wire.Answer{Code: code, Payload: []byte(text)}
+func textResponse(code wire.Code, text string) wire.Response {
+	return wire.Response{Code: code, Payload: []byte(text)}
 }
 
 type metrics struct {
-	batches, tries, recoveries *prometheus.CounterVec
-	fallbacks                  *prometheus.CounterVec
-	intents, grouped           prometheus.Counter
-	lockSeconds                prometheus.Histogram
-	oldest                     prometheus.Gauge
+	batches, attempts, recoveries *prometheus.CounterVec
+	fallbacks                     *prometheus.CounterVec
+	intents, grouped              prometheus.Counter
+	lockSeconds                   prometheus.Histogram
+	oldest                        prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -148,7 +148,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		batches: f.CounterVec("shardd_txn_batches_total",
 			"Cross-shard batches that this node has coordinated, by result. The result "+
 				"condition-failed includes transaction conflicts.", "code"),
-		tries: f.CounterVec("shardd_txn_tries_total",
+		attempts: f.CounterVec("shardd_txn_tries_total",
 			"Two-phase commit attempts of cross-shard batches, by outcome. If the outcome is often `locked`, batches are competing for "+
 				"the same keys.", "outcome"),
 		recoveries: f.CounterVec("shardd_txn_recoveries_total",

@@ -17,7 +17,7 @@ import (
 // Held shards tell that by their records. Any other shard could prepare its part right after it was asked, so it is sealed.
 
 // SealFunc is txn.Coordinator.Seal.
-type SealFunc func(ctx context.Context, id wire.TxnID, number int, anchor []byte) (*wire.Part, error)
+type SealFunc func(ctx context.Context, id wire.TxnID, number int, anchor []byte) (*wire.Participant, error)
 
 const (
 	// sealTimeout is short, since the shard may be held for another view that waits for one of ours.
@@ -27,17 +27,17 @@ const (
 
 // openBatch is a try that has records in held shards.
 type openBatch struct {
-	id      wire.TxnID
-	spans   []wire.Span        // of the head, and of all parts once the head is known
-	parts   map[int]*wire.Part // by number; nil: not prepared at the moment
-	version uint64             // of the batch, once it is known to have happened
+	id           wire.TxnID
+	spans        []wire.Span               // of the head, and of all parts once the head is known
+	participants map[int]*wire.Participant // by number; nil: not prepared at the moment
+	version      uint64                    // of the batch, once it is known to have happened
 }
 
-func (b *openBatch) learn(number int, p *wire.Part) {
-	b.parts[number] = p
+func (b *openBatch) learn(number int, p *wire.Participant) {
+	b.participants[number] = p
 	switch {
 	case p == nil:
-	case p.State == wire.PartCommitted:
+	case p.State == wire.ParticipantCommitted:
 		b.version = p.Version
 	case number == 0:
 		b.spans = p.Spans
@@ -51,7 +51,7 @@ func (b *openBatch) decide(held wire.Spans) (unknown []int) {
 	}
 	var version uint64
 	for n, span := range b.spans {
-		switch p, sealed := b.parts[n]; {
+		switch p, sealed := b.participants[n]; {
 		case p != nil:
 			version = max(version, p.Version)
 		case sealed || held.Covers(wire.SpanOf(span.Start)):
@@ -66,25 +66,25 @@ func (b *openBatch) decide(held wire.Spans) (unknown []int) {
 	return unknown
 }
 
-// countParts sets the counted parts of the shards that are read. held has at least the held shards that have parts, and keys has
+// countParticipants sets the counted parts of the shards that are read. held has at least the held shards that have parts, and keys has
 // the keys of all held shards. It runs while the hold lasts. With an error it returns the anchors that could not be sealed.
-func countParts(ctx context.Context, held []*heldShard, keys wire.Spans, seal SealFunc) (unsealed []wire.Span, err error) {
+func countParticipants(ctx context.Context, held []*heldShard, keys wire.Spans, seal SealFunc) (unsealed []wire.Span, err error) {
 	all, needed := make(map[wire.TxnID]*openBatch), make(map[wire.TxnID]*openBatch)
 	writes := make(map[*heldShard][]*pb.CountedPart)
 	for _, h := range held {
 		for _, record := range h.Parts {
-			p, err := wire.DecodePart(record.Record)
+			p, err := wire.DecodeParticipant(record.Record)
 			if err != nil {
 				return nil, fmt.Errorf("participant in %s: %w", h.desc.Shard, err)
 			}
 			if all[p.ID] == nil {
-				all[p.ID] = &openBatch{id: p.ID, spans: p.Spans[:1], parts: make(map[int]*wire.Part)}
+				all[p.ID] = &openBatch{id: p.ID, spans: p.Spans[:1], participants: make(map[int]*wire.Participant)}
 			}
-			if p.State != wire.PartPiece {
+			if p.State != wire.ParticipantPiece {
 				all[p.ID].learn(int(p.Number), &p)
 			}
 			if record.Writes && h.read {
-				name, span := apply.PartName(p.ID, p.Number), p.Span()
+				name, span := apply.ParticipantName(p.ID, p.Number), p.Span()
 				if len(record.Start) > 0 {
 					span.Start = record.Start
 				}
@@ -96,8 +96,8 @@ func countParts(ctx context.Context, held []*heldShard, keys wire.Spans, seal Se
 	if unsealed = decideAll(ctx, needed, keys, seal); len(unsealed) > 0 {
 		return unsealed, errors.New("an unfinished batch involves a shard that does not respond: see `shardctl locks`")
 	}
-	for h, parts := range writes {
-		for _, p := range parts {
+	for h, participants := range writes {
+		for _, p := range participants {
 			if p.Version = all[wire.TxnID(p.Name)].version; p.Version != 0 { // the name begins with the id
 				h.counted = append(h.counted, p)
 			}
@@ -110,23 +110,23 @@ func countParts(ctx context.Context, held []*heldShard, keys wire.Spans, seal Se
 func decideAll(ctx context.Context, batches map[wire.TxnID]*openBatch, held wire.Spans, seal SealFunc) (unsealed []wire.Span) {
 	ctx, cancel := context.WithTimeout(ctx, sealTimeout)
 	defer cancel()
-	type question struct {
-		batch  *openBatch
-		number int
-		part   *wire.Part
-		err    error
+	type query struct {
+		batch       *openBatch
+		number      int
+		participant *wire.Participant
+		err         error
 	}
 	slots := make(chan struct{}, maxSeals)
 	for {
-		var round []*question
+		var round []*query
 		var wg sync.WaitGroup
 		for _, b := range batches {
 			for _, n := range b.decide(held) {
-				q := &question{batch: b, number: n}
+				q := &query{batch: b, number: n}
 				round = append(round, q)
 				slots <- struct{}{}
 				wg.Go(func() {
-					q.part, q.err = seal(ctx, b.id, n, b.spans[n].Start)
+					q.participant, q.err = seal(ctx, b.id, n, b.spans[n].Start)
 					<-slots
 				})
 			}
@@ -136,7 +136,7 @@ func decideAll(ctx context.Context, batches map[wire.TxnID]*openBatch, held wire
 			if q.err != nil {
 				unsealed = append(unsealed, wire.SpanOf(q.batch.spans[q.number].Start))
 			} else {
-				q.batch.learn(q.number, q.part)
+				q.batch.learn(q.number, q.participant)
 			}
 		}
 		if len(round) == 0 || len(unsealed) > 0 {

@@ -57,20 +57,20 @@ func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
 		{"p-p", "", 0, "ace"},
 		{"pp?", "ac", 0, "e"},
 	} {
-		record := func(n int) *wire.Part {
-			p := &wire.Part{State: wire.PartPrepared, Number: uint16(n), Version: []uint64{10, 12, 11}[n], Spans: spans}
+		record := func(n int) *wire.Participant {
+			p := &wire.Participant{State: wire.ParticipantPrepared, Number: uint16(n), Version: []uint64{10, 12, 11}[n], Spans: spans}
 			if n > 0 {
 				p.Spans = []wire.Span{spans[0], spans[n]}
 			}
 			if tc.states[n] == 'c' {
-				p.State, p.Version = wire.PartCommitted, 12
+				p.State, p.Version = wire.ParticipantCommitted, 12
 			} else if tc.states[n] != 'p' {
 				return nil
 			}
 			return p
 		}
 		read := shardOver("d", "e")
-		read.Parts = []*pb.HeldPart{{Writes: true, Record: (&wire.Part{Number: 1, Version: 12, Spans: spans[:2]}).Encode()}}
+		read.Parts = []*pb.HeldPart{{Writes: true, Record: (&wire.Participant{Number: 1, Version: 12, Spans: spans[:2]}).Encode()}}
 		read.read = true
 		held := tiling{read}
 		for _, at := range tc.held {
@@ -83,7 +83,7 @@ func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
 		slices.SortFunc(held, byStart)
 		var mu sync.Mutex
 		var sealed []byte
-		unsealed, err := countParts(t.Context(), held, must(held.check(nil)), func(_ context.Context, _ wire.TxnID, n int, anchor []byte) (*wire.Part, error) {
+		unsealed, err := countParticipants(t.Context(), held, must(held.check(nil)), func(_ context.Context, _ wire.TxnID, n int, anchor []byte) (*wire.Participant, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			if sealed = append(sealed, anchor[1]); tc.states[n] == '?' {

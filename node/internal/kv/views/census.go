@@ -25,9 +25,9 @@ import (
 // as an end and as a start. So the census keeps the XOR of the hashes of those bounds, and a check is worthwhile when that is zero.
 // Only the check decides.
 type census struct {
-	wanted    wire.Spans
-	led       map[base.StoreID]tiling
-	withParts map[*heldShard]struct{}
+	wanted           wire.Spans
+	led              map[base.StoreID]tiling
+	withParticipants map[*heldShard]struct{}
 
 	seed     maphash.Seed
 	unpaired uint64   // the XOR
@@ -42,7 +42,7 @@ type census struct {
 
 func newCensus(wanted wire.Spans) census {
 	return census{
-		wanted: wanted, led: make(map[base.StoreID]tiling), withParts: make(map[*heldShard]struct{}), seed: maphash.MakeSeed(),
+		wanted: wanted, led: make(map[base.StoreID]tiling), withParticipants: make(map[*heldShard]struct{}), seed: maphash.MakeSeed(),
 		fault: errUncovered,
 	}
 }
@@ -66,7 +66,7 @@ func (c *census) learn(leader base.StoreID, shards tiling) {
 			fresh = append(fresh, h)
 		}
 		if len(h.Parts) > 0 {
-			c.withParts[h] = struct{}{}
+			c.withParticipants[h] = struct{}{}
 		}
 	}
 	if len(fresh) > 0 {

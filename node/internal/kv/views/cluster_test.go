@@ -92,11 +92,11 @@ func TestSnapshotsInACluster(t *testing.T) {
 
 // Every short write pause fails here. Repeating them for each view would add cool-down until the views miss their deadlines.
 func (f fixture) slowConsensus(t *testing.T) {
-	var tries []uint32
+	var attempts []uint32
 	note := func(ctx context.Context, method string, req, resp any, cc *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 		err := call(ctx, method, req, resp, cc, opts...)
 		if opened, ok := resp.(*pb.OpenViewResponse); ok && err == nil {
-			tries = append(tries, opened.Tries)
+			attempts = append(attempts, opened.Tries)
 		}
 		return err
 	}
@@ -122,8 +122,8 @@ func (f fixture) slowConsensus(t *testing.T) {
 		testutil.Must(t, err)
 		_ = s.Close() // it does not wait long for the nodes
 	}
-	if tries[0] != 6 || tries[1] != 1 {
-		t.Errorf("the views needed %v write pauses, want five short ones and a long one, and then only a long one", tries)
+	if attempts[0] != 6 || attempts[1] != 1 {
+		t.Errorf("the views needed %v write pauses, want five short ones and a long one, and then only a long one", attempts)
 	}
 }
 

@@ -54,18 +54,18 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 		Final:  func(err error) bool { return status.Code(err) != codeInStep },
 		GiveUp: func(f *longjob.Failure) bool { return f.For > defaultTimeout*3/4 }, // the caller is to hear the reason
 	}
-	var t *try
+	var a *attempt
 	err = retry.Do(ctx, func() (err error) {
-		t = o.newTry(s.allNodes())
-		_, err = t.run(ctx, t.cutPhases())
+		a = o.newAttempt(s.allNodes())
+		_, err = a.run(ctx, a.cutPhases())
 		return err
 	})
 	if err != nil {
 		return nil, status.Errorf(codes.Unavailable, "could not take a cut: %s", longjob.Text(err))
 	}
-	s.dropCopies(t.asked, t.id, "")
-	plan := &pb.ViewPlan{ViewId: t.id, MomentMs: uint64(t.moment.UnixMilli()) + 1, Shards: make([]*pb.ViewShard, len(t.read))}
-	for _, h := range t.read {
+	s.dropCopies(a.asked, a.id, "")
+	plan := &pb.ViewPlan{ViewId: a.id, MomentMs: uint64(a.moment.UnixMilli()) + 1, Shards: make([]*pb.ViewShard, len(a.read))}
+	for _, h := range a.read {
 		nodes := append(make([]uint64, 0, len(h.desc.Replicas)), uint64(h.leader))
 		for _, rep := range h.desc.Replicas {
 			if rep.Store != h.leader {
@@ -79,22 +79,22 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 	return plan, nil
 }
 
-func (t *try) cutPhases() []phase {
-	return []phase{{"survey", t.surveyRested}, {"drain", t.drain}, {"hold", t.hold}, {"release", t.release}}
+func (a *attempt) cutPhases() []phase {
+	return []phase{{"survey", a.surveyCooledDown}, {"drain", a.drain}, {"hold", a.hold}, {"release", a.release}}
 }
 
 // settle checks that the shards cover the keys, and works out all that takes time for each shard.
-func (t *try) settle() error {
-	if err := t.check(); err != nil {
+func (a *attempt) settle() error {
+	if err := a.check(); err != nil {
 		return err
 	}
-	t.read = make([]*heldShard, 0, len(t.shards))
+	a.read = make([]*heldShard, 0, len(a.shards))
 	members := make(map[base.StoreID]bool)
-	for _, led := range t.led {
+	for _, led := range a.led {
 		for _, h := range led {
-			h.read = t.spans.Meets(wire.Spans{h.span()})
+			h.read = a.spans.Meets(wire.Spans{h.span()})
 			if h.read {
-				t.read = append(t.read, h)
+				a.read = append(a.read, h)
 			}
 			for _, rep := range h.desc.Replicas {
 				members[rep.Store] = true
@@ -102,52 +102,52 @@ func (t *try) settle() error {
 		}
 	}
 	position := 0
-	for _, h := range t.shards {
+	for _, h := range a.shards {
 		if h.read {
 			h.position = position
 			position++
 		}
 	}
-	maps.DeleteFunc(members, func(node base.StoreID, _ bool) bool { return t.led[node] != nil })
-	t.leaders, t.followers = slices.Sorted(maps.Keys(t.led)), slices.Sorted(maps.Keys(members))
+	maps.DeleteFunc(members, func(node base.StoreID, _ bool) bool { return a.led[node] != nil })
+	a.leaders, a.followers = slices.Sorted(maps.Keys(a.led)), slices.Sorted(maps.Keys(members))
 	return nil
 }
 
 // sameReservation returns an error if a node has replaced the reservation that its earlier responses belong to. The new one would
 // not watch the shards of those responses.
-func (t *try) sameReservation(node base.StoreID, reservation uint64) error {
-	if earlier, ok := t.reservations[node]; ok && earlier != reservation {
+func (a *attempt) sameReservation(node base.StoreID, reservation uint64) error {
+	if earlier, ok := a.reservations[node]; ok && earlier != reservation {
 		return fmt.Errorf("%s has lost its reservation of the shards", node)
 	}
-	t.reservations[node] = reservation
+	a.reservations[node] = reservation
 	return nil
 }
 
-// surveyRested waits for the rest that the shards owe now (C4), but not for what others add meanwhile: a view of many shards
+// surveyCooledDown waits for the rest that the shards owe now (C4), but not for what others add meanwhile: a view of many shards
 // would never find all of them rested. Callers that wait for the same rest wake together, and their holds overlap.
-func (t *try) surveyRested(ctx context.Context) error {
-	rest, err := t.survey(ctx)
-	if err != nil || rest == 0 || t.rested {
+func (a *attempt) surveyCooledDown(ctx context.Context) error {
+	coolDown, err := a.survey(ctx)
+	if err != nil || coolDown == 0 || a.cooledDown {
 		return err
 	}
-	t.s.dropCopies(t.asked, t.id, "") // nothing stays reserved during the wait
-	t.id, t.asked = newViewID(), nil
-	if t.rested = ctxutil.Sleep(ctx, rest); !t.rested {
+	a.s.dropCopies(a.asked, a.id, "") // nothing stays reserved during the wait
+	a.id, a.asked = newViewID(), nil
+	if a.cooledDown = ctxutil.Sleep(ctx, coolDown); !a.cooledDown {
 		return fmt.Errorf("the shards are in a cool-down of %s after earlier read snapshots: take fewer snapshots, or "+
-			"allow more time", rest.Round(time.Millisecond))
+			"allow more time", coolDown.Round(time.Millisecond))
 	}
-	_, err = t.survey(ctx)
+	_, err = a.survey(ctx)
 	return err
 }
 
 // surveyor collects the responses to a survey.
 type surveyor struct {
-	t         *try
+	a         *attempt
 	replies   *longjob.Replies[surveyed]
 	pending   map[base.StoreID]bool
 	responded map[base.StoreID]bool
 	refusals  map[base.StoreID]string
-	rest      time.Duration
+	coolDown  time.Duration
 	err       error // errUncovered while more responses may help
 }
 
@@ -159,44 +159,44 @@ type surveyed struct {
 }
 
 // survey finds the leaders. A view that cannot be had fails here, before it has stopped any write.
-func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
-	t.census = newCensus(slices.Clone(t.toHold))
-	t.reservations = make(map[base.StoreID]uint64)
+func (a *attempt) survey(ctx context.Context) (coolDown time.Duration, err error) {
+	a.census = newCensus(slices.Clone(a.toHold))
+	a.reservations = make(map[base.StoreID]uint64)
 	sv := &surveyor{
-		t: t, replies: longjob.NewReplies[surveyed](len(t.nodes) + len(t.s.allNodes())), pending: make(map[base.StoreID]bool),
+		a: a, replies: longjob.NewReplies[surveyed](len(a.nodes) + len(a.s.allNodes())), pending: make(map[base.StoreID]bool),
 		responded: make(map[base.StoreID]bool), refusals: make(map[base.StoreID]string), err: errUncovered,
 	}
 	sv.reserveAll(ctx)
 	if len(sv.refusals) > 0 {
 		sv.replies.Within(ctx, stragglerWait, func(r longjob.Reply[surveyed]) { sv.take(r) })
 	}
-	err = t.settle()
-	t.teachRouter()
+	err = a.settle()
+	a.teachRouter()
 	if !errors.Is(sv.err, errUncovered) {
 		err = cmp.Or(sv.err, err)
 	}
-	return sv.rest, cmp.Or(err, t.shards.refused(sv.refusals))
+	return sv.coolDown, cmp.Or(err, a.shards.refused(sv.refusals))
 }
 
 // reserveAll asks for the missing shards until their changes have finished. Those that are reserved stay as they are (C5).
 func (sv *surveyor) reserveAll(ctx context.Context) {
-	t := sv.t
-	extra := time.Duration(len(t.nodes)/100) * extraPerHundredNodes
+	a := sv.a
+	extra := time.Duration(len(a.nodes)/100) * extraPerHundredNodes
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout+extra)
 	defer cancel()
 	request := func(missing wire.Spans) *pb.SurveyShardsRequest {
 		return &pb.SurveyShardsRequest{
-			Ranges: rangesOf(t.toHold), Principal: t.share, ViewId: t.id, Missing: rangesOf(missing), ExtraMs: uint32(extra.Milliseconds()),
+			Ranges: rangesOf(a.toHold), Principal: a.share, ViewId: a.id, Missing: rangesOf(missing), ExtraMs: uint32(extra.Milliseconds()),
 		}
 	}
 	pauses := ctxutil.Backoff{First: firstPause, Most: surveyRound}
-	for nodes := t.nodes; ; nodes = t.s.allNodes() {
-		t.asked = distinct(append(t.asked, nodes...))
-		missing := gaps(t.keys, t.toHold)
+	for nodes := a.nodes; ; nodes = a.s.allNodes() {
+		a.asked = distinct(append(a.asked, nodes...))
+		missing := gaps(a.keys, a.toHold)
 		reqs := toEach(nodes, request(missing[:min(len(missing), maxGaps)]))
 		if len(missing) > maxGaps { // most of them are probably on the nodes that have not responded
 			unheard := slices.DeleteFunc(slices.Clone(nodes), func(node base.StoreID) bool { return sv.responded[node] })
-			maps.Copy(reqs, toEach(unheard, request(t.toHold)))
+			maps.Copy(reqs, toEach(unheard, request(a.toHold)))
 		}
 		sv.ask(reqs)
 		if sv.collect(ctx) || !ctxutil.Sleep(ctx, pauses.Next()) {
@@ -207,7 +207,7 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 
 // ask calls those nodes that have answered their earlier calls.
 func (sv *surveyor) ask(reqs map[base.StoreID]*pb.SurveyShardsRequest) {
-	s := sv.t.s
+	s := sv.a.s
 	maps.DeleteFunc(reqs, func(node base.StoreID, _ *pb.SurveyShardsRequest) bool { return sv.pending[node] })
 	for node := range reqs {
 		sv.pending[node] = true
@@ -233,50 +233,50 @@ func (sv *surveyor) collect(ctx context.Context) (done bool) {
 		})
 		cancel()
 	}
-	return done || !errors.Is(sv.t.check(), errUncovered)
+	return done || !errors.Is(sv.a.check(), errUncovered)
 }
 
 // take reports whether the survey is known to have succeeded or failed with this response.
 func (sv *surveyor) take(r longjob.Reply[surveyed]) (done bool) {
-	t := sv.t
+	a := sv.a
 	delete(sv.pending, r.Node)
 	if r.Err != nil || sv.err != nil && !errors.Is(sv.err, errUncovered) {
 		return false
 	}
 	sv.responded[r.Node] = true
-	if r.Resp.Refusal != "" && !t.cutOnly {
+	if r.Resp.Refusal != "" && !a.cutOnly {
 		sv.refusals[r.Node] = r.Resp.Refusal
 	}
 	if len(r.Resp.Shards) > 0 {
-		sv.rest = max(sv.rest, time.Duration(r.Resp.RestUs)*time.Microsecond)
-		t.learn(r.Node, r.Resp.shards)
+		sv.coolDown = max(sv.coolDown, time.Duration(r.Resp.RestUs)*time.Microsecond)
+		a.learn(r.Node, r.Resp.shards)
 		coverage := errUncovered
-		if t.unpaired == 0 {
-			coverage = t.check()
+		if a.unpaired == 0 {
+			coverage = a.check()
 		}
-		sv.err = cmp.Or(r.Resp.err, t.sameReservation(r.Node, r.Resp.Reservation), coverage)
+		sv.err = cmp.Or(r.Resp.err, a.sameReservation(r.Node, r.Resp.Reservation), coverage)
 	}
 	return !errors.Is(sv.err, errUncovered)
 }
 
 // teachRouter tells the node's router where the shards are, so that Seal requests find them at once.
-func (t *try) teachRouter() {
-	if len(t.shards) > maxRouted {
+func (a *attempt) teachRouter() {
+	if len(a.shards) > maxRouted {
 		return
 	}
-	routes := make([]router.Route, len(t.shards))
-	for i, h := range t.shards {
+	routes := make([]router.Route, len(a.shards))
+	for i, h := range a.shards {
 		routes[i] = router.Route{Desc: h.desc, Leader: h.leader}
 	}
-	t.s.cfg.Router.Learn(routes)
+	a.s.cfg.Router.Learn(routes)
 }
 
 // metStamped reports whether a prepared stamped put is in the way (C7), as the shards were last described.
-func (t *try) metStamped() bool {
-	if t.cutOnly || t.caller.Backup {
+func (a *attempt) metStamped() bool {
+	if a.cutOnly || a.caller.Backup {
 		return false
 	}
-	for h := range t.withParts {
+	for h := range a.withParticipants {
 		if h.read && slices.ContainsFunc(h.Parts, (*pb.HeldPart).GetStamped) {
 			return true
 		}
@@ -286,14 +286,14 @@ func (t *try) metStamped() bool {
 
 // drain ends the prepared stamped puts, once an attempt has met any. Its first round refuses nothing, so a batch that is stuck fails
 // the attempt before any writer is delayed.
-func (t *try) drain(ctx context.Context) error {
-	t.drains = t.drains || t.metStamped()
-	if !t.drains {
+func (a *attempt) drain(ctx context.Context) error {
+	a.drains = a.drains || a.metStamped()
+	if !a.drains {
 		return nil
 	}
-	s := t.s
+	s := a.s
 	for _, refuse := range []bool{false, true} {
-		reqs := toEach(t.leaders, &pb.DrainShardsRequest{ViewId: t.id, Ranges: rangesOf(t.toHold), Refuse: refuse})
+		reqs := toEach(a.leaders, &pb.DrainShardsRequest{ViewId: a.id, Ranges: rangesOf(a.toHold), Refuse: refuse})
 		replies := callAll(s, bind(s, s.DrainShards, peerClient.DrainShards), reqs)
 		if err := replies.Each(ctx, func(base.StoreID, *pb.DrainShardsResponse) error { return nil }); err != nil {
 			return err
@@ -303,58 +303,58 @@ func (t *try) drain(ctx context.Context) error {
 }
 
 // newHoldRequest counts an attempt that pauses writes, and chooses its time limit.
-func (t *try) newHoldRequest(ctx context.Context) *pb.HoldShardsRequest {
-	req := &pb.HoldShardsRequest{ViewId: t.id, Ranges: rangesOf(t.toHold)}
+func (a *attempt) newHoldRequest(ctx context.Context) *pb.HoldShardsRequest {
+	req := &pb.HoldShardsRequest{ViewId: a.id, Ranges: rangesOf(a.toHold)}
 	deadline, _ := ctx.Deadline()
-	t.brief = !t.cutOnly && t.holds < briefHolds && time.Until(deadline) > briefUntil && !t.s.isSlow()
-	if t.brief {
-		req.LimitUs = uint32((briefHold + time.Duration(len(t.shards))*briefPerShard).Microseconds())
+	a.brief = !a.cutOnly && a.holds < briefHolds && time.Until(deadline) > briefUntil && !a.s.isSlow()
+	if a.brief {
+		req.LimitUs = uint32((briefHold + time.Duration(len(a.shards))*briefPerShard).Microseconds())
 	}
 	// If each brief hold had to wait for the cool-down again, the deadline would pass before the first hold of full length.
-	t.rested = t.rested && t.brief
-	t.holds++
+	a.cooledDown = a.cooledDown && a.brief
+	a.holds++
 	return req
 }
 
 // hold pauses the writes, and decides the open batches. It waits only for the nodes that lead shards.
-func (t *try) hold(ctx context.Context) error {
-	s := t.s
-	req := t.newHoldRequest(ctx)
-	req.Copy, req.Principal = !t.cutOnly, t.share
+func (a *attempt) hold(ctx context.Context) error {
+	s := a.s
+	req := a.newHoldRequest(ctx)
+	req.Copy, req.Principal = !a.cutOnly, a.share
 	hold := bind(s, s.HoldShards, peerClient.HoldShards)
 	if req.Copy {
-		t.asked = distinct(append(t.asked, t.followers...))
-		callAll(s, hold, toEach(t.followers, req))
+		a.asked = distinct(append(a.asked, a.followers...))
+		callAll(s, hold, toEach(a.followers, req))
 	}
-	t.copied, t.due = make(map[base.StoreID]bool), math.MaxUint64
-	err := callAll(s, hold, toEach(t.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
-		t.copied[node], t.due = resp.Copied, min(t.due, resp.Due)
+	a.copied, a.due = make(map[base.StoreID]bool), math.MaxUint64
+	err := callAll(s, hold, toEach(a.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
+		a.copied[node], a.due = resp.Copied, min(a.due, resp.Due)
 		shards, err := decodeShards(node, resp.Shards)
-		t.learn(node, shards)
-		return cmp.Or(err, t.sameReservation(node, resp.Reservation))
+		a.learn(node, shards)
+		return cmp.Or(err, a.sameReservation(node, resp.Reservation))
 	})
-	if err == nil && t.reshaped { // a merge that was in flight has finished
-		err = t.settle()
+	if err == nil && a.reshaped { // a merge that was in flight has finished
+		err = a.settle()
 	}
 	if err != nil {
 		return err
 	}
-	if t.metStamped() {
-		t.drains = true
+	if a.metStamped() {
+		a.drains = true
 		return errors.New("a batch with stamped puts was committing during the write pause")
 	}
-	unsealed, err := countParts(ctx, slices.Collect(maps.Keys(t.withParts)), t.keys, t.s.cfg.Seal)
-	t.toHold = wire.Union(append(t.toHold, unsealed...))
+	unsealed, err := countParticipants(ctx, slices.Collect(maps.Keys(a.withParticipants)), a.keys, a.s.cfg.Seal)
+	a.toHold = wire.Union(append(a.toHold, unsealed...))
 	return err
 }
 
 // release ends the holds. Its beginning is the moment of the cut.
-func (t *try) release(ctx context.Context) error {
-	t.moment = t.s.cfg.Clock.Wall()
-	s, reqs := t.s, toEach(t.leaders, &pb.ReleaseShardsRequest{ViewId: t.id})
+func (a *attempt) release(ctx context.Context) error {
+	a.moment = a.s.cfg.Clock.Wall()
+	s, reqs := a.s, toEach(a.leaders, &pb.ReleaseShardsRequest{ViewId: a.id})
 	return callAll(s, bind(s, s.ReleaseShards, peerClient.ReleaseShards), reqs).Each(ctx,
 		func(_ base.StoreID, resp *pb.ReleaseShardsResponse) error {
-			t.heldUS = max(t.heldUS, resp.HeldUs)
+			a.heldUS = max(a.heldUS, resp.HeldUs)
 			return nil
 		})
 }

@@ -112,7 +112,7 @@ func newSimulatedCluster(t testing.TB, nodes, shards int) simulatedCluster {
 
 // useView opens and closes a view of all keys in one attempt. It needs more than maxRouted shards.
 func (c simulatedCluster) useView(t testing.TB) *pb.OpenViewResponse {
-	attempt := must(c.newOrder(&pb.OpenViewRequest{}, Caller{})).newTry(c.allNodes())
+	attempt := must(c.newOrder(&pb.OpenViewRequest{}, Caller{})).newAttempt(c.allNodes())
 	opened, err := attempt.run(t.Context(), attempt.viewPhases())
 	testutil.Must(t, err)
 	c.dropCopies(c.allNodes(), opened.ViewId, "the test").Wait()

@@ -52,12 +52,12 @@ func (s *Service) finishHold(id string, h *hold, took time.Duration) {
 func describeHeld(shards []shard.HeldShard, spans wire.Spans) []*pb.HeldShard {
 	all := make([]*pb.HeldShard, len(shards))
 	for i, h := range shards {
-		out := &pb.HeldShard{EncodedDescriptor: h.Desc.Append(nil), Index: h.Index, Stamp: h.Stamp, CaughtUp: make([]uint64, len(h.CaughtUp))}
+		out := &pb.HeldShard{EncodedDescriptor: h.Desc.Append(nil), Index: h.Index, Stamp: h.Timestamp, CaughtUp: make([]uint64, len(h.CaughtUp))}
 		for n, node := range h.CaughtUp {
 			out.CaughtUp[n] = uint64(node)
 		}
-		for _, p := range h.Parts.All() {
-			record := p.Part
+		for _, p := range h.Participants.All() {
+			record := p.Participant
 			record.Steps, record.Client = nil, ""
 			held := &pb.HeldPart{Record: record.Encode(), Writes: p.Locks.Writes.Meets(spans), Stamped: p.Locks.Stamps.Meets(spans)}
 			if held.Writes && string(p.Locks.Writes[0].Start) < string(p.Span().Start) {

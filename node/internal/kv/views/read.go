@@ -78,13 +78,13 @@ func (c *viewCopy) overlayOf(sh *pb.ViewShard, span wire.Span) (*overlay, error)
 		if _, ok := span.Within(counted.Start, counted.End); !ok {
 			continue
 		}
-		var name engine.PartName
+		var name engine.ParticipantName
 		copy(name[:], counted.Name)
-		record, err := c.dataOf(sh).Part(base.ShardID(sh.ShardId), name)
+		record, err := c.dataOf(sh).Participant(base.ShardID(sh.ShardId), name)
 		if err != nil {
 			return nil, err
 		}
-		p, err := wire.DecodePart(record)
+		p, err := wire.DecodeParticipant(record)
 		if err != nil {
 			return nil, fmt.Errorf("unfinished batch in %s: %w", base.ShardID(sh.ShardId), err)
 		}
@@ -250,7 +250,7 @@ func (p *page) merge(it *engine.Iter, over *overlay, span wire.Span, reverse boo
 		it.Next()
 	}
 	seen := span
-	if at, cut := it.Cut(); cut {
+	if at, stopped := it.StoppedAt(); stopped {
 		if reverse && !bytes.Equal(at, last) {
 			at = wire.SpanOf(at).End
 		}

@@ -40,7 +40,7 @@ func write(t *testing.T, e *engine.Engine, f func(*engine.Batch)) {
 }
 
 // Random rows, tombstones and an open batch are read in pages that end at every kind of limit, and compared with a map.
-func TestReadsLayCountedPartsOverTheRows(t *testing.T) {
+func TestReadsLayCountedParticipantsOverTheRows(t *testing.T) {
 	const keys = 30
 	e, rng, all := openEngine(t, engine.NewMemFS()), rand.New(rand.NewPCG(1, 2)), wire.UserSpan(nil, nil)
 	key := func(i int) []byte { return base.UserKey(fmt.Appendf(nil, "%02d", i)) }
@@ -63,7 +63,7 @@ func TestReadsLayCountedPartsOverTheRows(t *testing.T) {
 				}
 			})
 		}
-		model, part := maps.Clone(stored), wire.Part{Spans: []wire.Span{all}}
+		model, participant := maps.Clone(stored), wire.Participant{Spans: []wire.Span{all}}
 		for n := range rng.IntN(16) {
 			i := rng.IntN(keys)
 			step := wire.Sub{Code: wire.OpCheckAbsent, Key: key(i)}
@@ -78,12 +78,12 @@ func TestReadsLayCountedPartsOverTheRows(t *testing.T) {
 				step.Code, step.Value = wire.OpDeleteRange, key(i+4)
 				maps.DeleteFunc(model, func(k int, _ *pb.Row) bool { return k >= i && k < i+4 })
 			}
-			part.Steps = step.Append(part.Steps)
+			participant.Steps = step.Append(participant.Steps)
 		}
 		p := &pb.ViewPlan{Ranges: []*pb.ViewRange{{}}}
 		for i, s := range []wire.Span{{Start: all.Start, End: key(15)}, {Start: key(15), End: all.End}} {
 			write(t, e, func(b *engine.Batch) {
-				b.PutPart(base.ShardID(2+i), engine.PartName{}, part.Encode())
+				b.PutParticipant(base.ShardID(2+i), engine.ParticipantName{}, participant.Encode())
 				b.SetApplied(base.ShardID(2+i), &engine.AppliedState{})
 			})
 			p.Shards = append(p.Shards, &pb.ViewShard{ShardId: uint64(2 + i), Start: s.Start, End: s.End, Nodes: []uint64{1},

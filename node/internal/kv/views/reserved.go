@@ -72,14 +72,14 @@ func (s *Service) SurveyShards(_ context.Context, req *pb.SurveyShardsRequest) (
 	if err != nil {
 		return nil, err
 	}
-	shards, rest, err := h.shards.Add(h.ctx, spansOf(req.Missing))
+	shards, coolDown, err := h.shards.Add(h.ctx, spansOf(req.Missing))
 	if err != nil {
 		return nil, err
 	}
-	s.keepParts(h, shards)
+	s.keepParticipants(h, shards)
 	return &pb.SurveyShardsResponse{
-		Shards: describeHeld(shards, spansOf(req.Ranges)), RestUs: uint64(rest.Microseconds()),
-		Refusal: longjob.Text(s.table.room(req.Principal)), Reservation: h.number,
+		Shards: describeHeld(shards, spansOf(req.Ranges)), RestUs: uint64(coolDown.Microseconds()),
+		Refusal: longjob.Text(s.table.checkLimit(req.Principal)), Reservation: h.number,
 	}, nil
 }
 
@@ -121,7 +121,7 @@ func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.
 		h.end()
 		return nil, status.Errorf(codes.Unavailable, "the committed writes were not applied in time: %v", err)
 	}
-	s.keepParts(h, shards)
+	s.keepParticipants(h, shards)
 	resp := &pb.HoldShardsResponse{Shards: describeHeld(shards, spans), Reservation: h.number, Due: h.shards.Due()}
 	if err := s.checkStandby(ctx, h, req); err != nil {
 		h.end()
@@ -164,12 +164,12 @@ func (s *Service) checkStandby(ctx context.Context, h *hold, req *pb.HoldShardsR
 	return nil
 }
 
-// keepParts keeps the unresolved batches of shards for Overlay.
-func (s *Service) keepParts(h *hold, shards []shard.HeldShard) {
+// keepParticipants keeps the unresolved batches of shards for Overlay.
+func (s *Service) keepParticipants(h *hold, shards []shard.HeldShard) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, described := range shards {
-		if id := described.Desc.Shard; len(described.Parts.Locked()) > 0 && described.Index >= h.locked[id].Index {
+		if id := described.Desc.Shard; len(described.Participants.Locked()) > 0 && described.Index >= h.locked[id].Index {
 			h.locked[id] = described
 		}
 	}
@@ -178,21 +178,21 @@ func (s *Service) keepParts(h *hold, shards []shard.HeldShard) {
 // Overlay returns the writes of a shard's counted participants, with their versions. This node must have led the shard in the cut
 // with that id. It knows the participants for only two seconds after the cut.
 func (s *Service) Overlay(id string, sh *pb.ViewShard) (writes []feed.Event, _ error) {
-	var parts []*apply.Part
+	var participants []*apply.Participant
 	s.mu.Lock()
 	if h := s.mu.holds[id]; h != nil {
-		parts = h.locked[base.ShardID(sh.ShardId)].Parts.Locked()
+		participants = h.locked[base.ShardID(sh.ShardId)].Participants.Locked()
 	}
 	s.mu.Unlock()
 	for _, counted := range sh.Parts {
-		i := slices.IndexFunc(parts, func(p *apply.Part) bool {
-			name := apply.PartName(p.ID, p.Number)
+		i := slices.IndexFunc(participants, func(p *apply.Participant) bool {
+			name := apply.ParticipantName(p.ID, p.Number)
 			return bytes.Equal(name[:], counted.Name)
 		})
 		if i < 0 {
 			return nil, status.Error(codes.Unavailable, "the node no longer has the unresolved batches of the cut")
 		}
-		for _, step := range wire.Steps(parts[i].Steps) {
+		for _, step := range wire.Steps(participants[i].Steps) {
 			step = step.Committed(counted.Version)
 			e := feed.Event{Kind: feed.Put, Key: step.Key, Value: step.Value, Version: counted.Version}
 			switch step.Code {

@@ -29,7 +29,7 @@ func TestAViewOutlastsAFreezeButNotRepeatedOnes(t *testing.T) {
 		freeze := func() {
 			synctest.Wait()
 			clock.Suspend(time.Minute)
-			time.Sleep(sweepEvery)
+			time.Sleep(endOverdueEvery)
 			synctest.Wait()
 		}
 		freeze()

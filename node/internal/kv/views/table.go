@@ -24,8 +24,8 @@ import (
 
 const (
 	// unpublishedTTL is how long a copy waits for its plan.
-	unpublishedTTL = 10 * time.Second
-	sweepEvery     = 500 * time.Millisecond
+	unpublishedTTL  = 10 * time.Second
+	endOverdueEvery = 500 * time.Millisecond
 	// maxEndings is for how many views a node remembers why it has freed them.
 	maxEndings = 1024
 	// maxBarePlans bounds the plans that a node caches without a copy.
@@ -98,14 +98,14 @@ func newTable(cfg *Config, m *metrics) *table {
 	return t
 }
 
-// room returns why the node takes no more copies for a principal, or nil.
-func (t *table) room(principal string) error {
+// checkLimit returns why the node takes no more copies for a principal, or nil.
+func (t *table) checkLimit(principal string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.roomLocked(principal)
+	return t.checkLimitLocked(principal)
 }
 
-func (t *table) roomLocked(principal string) error {
+func (t *table) checkLimitLocked(principal string) error {
 	if t.diskShort() {
 		return status.Error(codes.ResourceExhausted,
 			"the disk is low on space, and a view would prevent freeing more: see `shardctl health`")
@@ -159,7 +159,7 @@ func (t *table) addCopyLocked(id, principal string, data *engine.MultiView) erro
 	if _, ended := t.mu.endings[id]; ended || t.mu.entries[id] != nil {
 		return status.Error(codeNoCopy, "the request to copy the view arrived too late")
 	}
-	if err := t.roomLocked(principal); err != nil {
+	if err := t.checkLimitLocked(principal); err != nil {
 		return err
 	}
 	now := t.cfg.Clock.Boot()
@@ -277,12 +277,12 @@ func (t *table) list() (out []*pb.ViewInfo) {
 func (t *table) run(ctx context.Context) {
 	for ctxutil.Await(ctx, t.wake) {
 		last := t.cfg.Clock.Boot()
-		for more := true; more && ctxutil.Sleep(ctx, sweepEvery); {
+		for more := true; more && ctxutil.Sleep(ctx, endOverdueEvery); {
 			now := t.cfg.Clock.Boot()
-			if stall := now - last - 2*sweepEvery; stall > 0 {
+			if stall := now - last - 2*endOverdueEvery; stall > 0 {
 				t.postpone(now, stall)
 			}
-			last, more = now, t.sweep()
+			last, more = now, t.endOverdue()
 		}
 	}
 }
@@ -299,8 +299,8 @@ func (t *table) postpone(now, stall time.Duration) {
 	}
 }
 
-// sweep ends the views that have expired or keep too much, and reports whether there were any views.
-func (t *table) sweep() bool {
+// endOverdue ends the views that have expired or keep too much, and reports whether there were any views.
+func (t *table) endOverdue() bool {
 	now, kept, short := t.cfg.Clock.Boot(), t.cfg.Engine.KeptBytes(), t.diskShort()
 	history := t.cfg.Store.History()
 	limit := history.DiskLimit()

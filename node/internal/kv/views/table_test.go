@@ -59,7 +59,7 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 	}
 	renewAfter := func(d time.Duration, id string) error {
 		clock.now += d
-		s.table.sweep()
+		s.table.endOverdue()
 		_, err := s.RenewCopy(t.Context(), &pb.RenewCopyRequest{ViewId: id})
 		return err
 	}
@@ -84,7 +84,7 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 		says(t, e.FreeKept(), "") // flushes, until a compaction replaces a table
 	}
 	says(t, renewAfter(0, d), "view-disk-limit")
-	if s.table.sweep() {
+	if s.table.endOverdue() {
 		t.Error("the node goes on sweeping without a view")
 	}
 }
@@ -113,7 +113,7 @@ func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
 	})
 	shareWithin := func(limit uint64) float64 {
 		s.cfg.Store = storeWithLimit(e, limit)
-		s.table.sweep()
+		s.table.endOverdue()
 		return g.Share(governor.Backup)
 	}
 	if ample, tight := shareWithin(1<<30), shareWithin(e.KeptBytes()*3/2); ample > 0.1 || tight < 1 {

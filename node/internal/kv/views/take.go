@@ -81,8 +81,8 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 		},
 	}
 	err = retry.Do(ctx, func() (err error) {
-		t := o.newTry(nodes)
-		resp, err = t.run(ctx, t.viewPhases())
+		a := o.newAttempt(nodes)
+		resp, err = a.run(ctx, a.viewPhases())
 		return err
 	})
 	if err == nil || retry.Final(err) {
@@ -93,16 +93,16 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 
 // order is what a caller has asked for, and what its tries have learned.
 type order struct {
-	s      *Service
-	caller Caller
-	share  string // whose share of max-views the copies count against; "": nobody's
-	ttl    time.Duration
-	spans  wire.Spans // to be read
-	toHold wire.Spans // these, and the anchors of parts that could not be sealed
-	rested bool       // it has waited for the rest of the shards since its last hold of full length
-	drains bool       // it has met a prepared stamped put
-	holds  uint32
-	heldUS uint64 // the longest of them
+	s          *Service
+	caller     Caller
+	share      string // whose share of max-views the copies count against; "": nobody's
+	ttl        time.Duration
+	spans      wire.Spans // to be read
+	toHold     wire.Spans // these, and the anchors of parts that could not be sealed
+	cooledDown bool       // it has waited for the rest of the shards since its last hold of full length
+	drains     bool       // it has met a prepared stamped put
+	holds      uint32
+	heldUS     uint64 // the longest of them
 
 	cutOnly bool // no copies are made
 }
@@ -157,8 +157,8 @@ func (o *order) likelyNodes(ctx context.Context) (nodes []base.StoreID) {
 	return distinct(nodes)
 }
 
-// try is one attempt at a view, under an id of its own.
-type try struct {
+// attempt is one attempt at a view, under an id of its own.
+type attempt struct {
 	*order
 	id     string
 	nodes  []base.StoreID // to survey first
@@ -208,8 +208,8 @@ func (c *copyCount) add(node base.StoreID, asked askedCopy) {
 
 func newViewID() string { return fmt.Sprintf("%016x", rand.Uint64()) }
 
-func (o *order) newTry(nodes []base.StoreID) *try {
-	return &try{order: o, id: newViewID(), nodes: nodes}
+func (o *order) newAttempt(nodes []base.StoreID) *attempt {
+	return &attempt{order: o, id: newViewID(), nodes: nodes}
 }
 
 type phase struct {
@@ -217,116 +217,116 @@ type phase struct {
 	run  func(context.Context) error
 }
 
-func (t *try) viewPhases() []phase {
-	return append(t.cutPhases(), phase{"pin", t.pin}, phase{"publish", t.publish})
+func (a *attempt) viewPhases() []phase {
+	return append(a.cutPhases(), phase{"pin", a.pin}, phase{"publish", a.publish})
 }
 
-func (t *try) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse, error) {
-	s, took := t.s, make(map[string]uint64)
+func (a *attempt) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse, error) {
+	s, took := a.s, make(map[string]uint64)
 	for _, phase := range phases {
 		began := s.cfg.Clock.Boot()
 		if err := phase.run(ctx); err != nil {
-			if drops := s.dropCopies(t.asked, t.id, ""); t.brief {
-				drops.Within(ctx, briefPause, func(r longjob.Reply[pb.DropCopyResponse]) { t.heldUS = max(t.heldUS, r.Resp.GetHeldUs()) })
+			if drops := s.dropCopies(a.asked, a.id, ""); a.brief {
+				drops.Within(ctx, briefPause, func(r longjob.Reply[pb.DropCopyResponse]) { a.heldUS = max(a.heldUS, r.Resp.GetHeldUs()) })
 				ctxutil.Sleep(ctx, briefPause)
-				if t.holds == briefHolds {
+				if a.holds == briefHolds {
 					s.slowUntil.Store(int64(s.cfg.Clock.Boot() + slowFor))
 				}
 			}
-			s.metrics.tries.WithLabelValues(phase.name).Inc()
-			s.cfg.Logger.Debug("cannot open a view", "owner", t.caller.Name, "phase", phase.name, "err", err)
+			s.metrics.attempts.WithLabelValues(phase.name).Inc()
+			s.cfg.Logger.Debug("cannot open a view", "owner", a.caller.Name, "phase", phase.name, "err", err)
 			return nil, err
 		}
 		d := s.cfg.Clock.Boot() - began
 		took[phase.name] = uint64(d.Microseconds())
 		s.metrics.phaseSeconds.WithLabelValues(phase.name).Observe(d.Seconds())
 	}
-	s.metrics.tries.WithLabelValues("ok").Inc()
-	s.cfg.Logger.Debug("view opened", "view", t.id, "owner", t.caller.Name, "shards", len(t.read), "held_us", t.heldUS)
+	s.metrics.attempts.WithLabelValues("ok").Inc()
+	s.cfg.Logger.Debug("view opened", "view", a.id, "owner", a.caller.Name, "shards", len(a.read), "held_us", a.heldUS)
 	return &pb.OpenViewResponse{
-		ViewId: t.id, TtlMs: uint32(t.ttl.Milliseconds()), Shards: uint32(len(t.read)), Tries: t.holds, HeldUs: t.heldUS, PhaseUs: took,
+		ViewId: a.id, TtlMs: uint32(a.ttl.Milliseconds()), Shards: uint32(len(a.read)), Tries: a.holds, HeldUs: a.heldUS, PhaseUs: took,
 	}, nil
 }
 
 // pin has the nodes copy the shards that they follow.
-func (t *try) pin(ctx context.Context) error {
-	began := t.s.cfg.Clock.Boot()
-	t.callPin()
-	err := t.awaitPins(ctx)
-	t.pinTook = t.s.cfg.Clock.Boot() - began
+func (a *attempt) pin(ctx context.Context) error {
+	began := a.s.cfg.Clock.Boot()
+	a.callPin()
+	err := a.awaitPins(ctx)
+	a.pinTook = a.s.cfg.Clock.Boot() - began
 	return err
 }
 
-func (t *try) callPin() {
-	s, c := t.s, &t.copies
-	*c = copyCount{missing: make([]int16, len(t.read)), lacking: len(t.read), holders: make(map[base.StoreID]int)}
-	t.pinning = make(map[base.StoreID][]askedCopy)
-	for i, h := range t.read {
+func (a *attempt) callPin() {
+	s, c := a.s, &a.copies
+	*c = copyCount{missing: make([]int16, len(a.read)), lacking: len(a.read), holders: make(map[base.StoreID]int)}
+	a.pinning = make(map[base.StoreID][]askedCopy)
+	for i, h := range a.read {
 		c.missing[i] = int16(h.majority())
 		for _, rep := range h.desc.Replicas {
 			asked := askedCopy{read: int32(i), replica: int32(len(c.has))}
 			c.has = append(c.has, false)
 			if rep.Store != h.leader {
 				asked.Position = shard.Position{Shard: h.desc.Shard, Index: h.Index, Wait: slices.Contains(h.CaughtUp, uint64(rep.Store))}
-				t.pinning[rep.Store] = append(t.pinning[rep.Store], asked)
-			} else if t.copied[h.leader] {
+				a.pinning[rep.Store] = append(a.pinning[rep.Store], asked)
+			} else if a.copied[h.leader] {
 				c.add(h.leader, asked)
 			}
 		}
 	}
 	// A leader has gone on, but the call makes it tell its followers what is committed.
-	nodes := append(slices.Collect(maps.Keys(t.pinning)), t.leaders...)
+	nodes := append(slices.Collect(maps.Keys(a.pinning)), a.leaders...)
 	reqs := make(map[base.StoreID]*pb.PinShardsRequest)
 	for _, node := range distinct(nodes) {
-		shards := make([]*pb.ShardPosition, len(t.pinning[node]))
-		for i, asked := range t.pinning[node] {
+		shards := make([]*pb.ShardPosition, len(a.pinning[node]))
+		for i, asked := range a.pinning[node] {
 			shards[i] = &pb.ShardPosition{ShardId: uint64(asked.Shard), Index: asked.Index, Wait: asked.Wait}
 		}
-		reqs[node] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.share, Shards: shards, LeadersCopied: t.copied[node]}
+		reqs[node] = &pb.PinShardsRequest{ViewId: a.id, Principal: a.share, Shards: shards, LeadersCopied: a.copied[node]}
 	}
-	t.asked = distinct(slices.AppendSeq(slices.Clone(t.asked), maps.Keys(reqs)))
-	t.pins = callAll(s, bind(s, s.PinShards, peerClient.PinShards), reqs)
+	a.asked = distinct(slices.AppendSeq(slices.Clone(a.asked), maps.Keys(reqs)))
+	a.pins = callAll(s, bind(s, s.PinShards, peerClient.PinShards), reqs)
 }
 
 // awaitPins waits for a majority of each shard only.
-func (t *try) awaitPins(ctx context.Context) error {
+func (a *attempt) awaitPins(ctx context.Context) error {
 	var failure error
-	if t.pins.Until(ctx, func(r longjob.Reply[pb.PinShardsResponse]) bool {
-		t.takePin(r)
+	if a.pins.Until(ctx, func(r longjob.Reply[pb.PinShardsResponse]) bool {
+		a.takePin(r)
 		if r.Err != nil && status.Code(failure) != codes.ResourceExhausted {
 			failure = r.Err
 		}
-		return t.copies.lacking == 0
+		return a.copies.lacking == 0
 	}) {
 		return nil
 	}
-	if status.Code(failure) == codes.ResourceExhausted && t.holds > 2 { // before that, the others may only have been late
+	if status.Code(failure) == codes.ResourceExhausted && a.holds > 2 { // before that, the others may only have been late
 		return failure
 	}
 	return fmt.Errorf("fewer than a majority of a shard's replicas pinned the view: %s", cmp.Or(longjob.Text(failure), "they lag"))
 }
 
-func (t *try) takePin(r longjob.Reply[pb.PinShardsResponse]) {
+func (a *attempt) takePin(r longjob.Reply[pb.PinShardsResponse]) {
 	pinned := r.Resp.GetShardIds()
 	if len(pinned) > 0 && !r.Resp.HeedsDue { // all copies must have the same rows
-		t.due = 0
+		a.due = 0
 	}
 	slices.Sort(pinned)
-	for _, asked := range t.pinning[r.Node] {
-		ok := len(pinned) == len(t.pinning[r.Node])
+	for _, asked := range a.pinning[r.Node] {
+		ok := len(pinned) == len(a.pinning[r.Node])
 		if !ok {
 			_, ok = slices.BinarySearch(pinned, uint64(asked.Shard))
 		}
 		if ok {
-			t.copies.add(r.Node, asked)
+			a.copies.add(r.Node, asked)
 		}
 	}
 }
 
 // plannedShards returns the plan's entries for the shards of t.read, in that order. A leader's copy is listed first.
-func (t *try) plannedShards() []*pb.ViewShard {
-	shards, has := make([]*pb.ViewShard, len(t.read)), t.copies.has
-	for i, h := range t.read {
+func (a *attempt) plannedShards() []*pb.ViewShard {
+	shards, has := make([]*pb.ViewShard, len(a.read)), a.copies.has
+	for i, h := range a.read {
 		nodes := make([]uint64, 0, len(h.desc.Replicas))
 		for n, rep := range h.desc.Replicas {
 			if has[n] && rep.Store == h.leader {
@@ -343,27 +343,27 @@ func (t *try) plannedShards() []*pb.ViewShard {
 	return shards
 }
 
-func (t *try) publish(ctx context.Context) (err error) {
-	s := t.s
-	t.pins.Within(ctx, max(stragglerWait, min(t.pinTook, maxStragglerWait)), t.takePin)
+func (a *attempt) publish(ctx context.Context) (err error) {
+	s := a.s
+	a.pins.Within(ctx, max(stragglerWait, min(a.pinTook, maxStragglerWait)), a.takePin)
 	p := &pb.ViewPlan{
-		ViewId: t.id, Owner: t.caller.Name, Principal: t.caller.Principal, TtlMs: uint32(t.ttl.Milliseconds()), Ranges: rangesOf(t.spans),
-		Due: t.due,
+		ViewId: a.id, Owner: a.caller.Name, Principal: a.caller.Principal, TtlMs: uint32(a.ttl.Milliseconds()), Ranges: rangesOf(a.spans),
+		Due: a.due,
 	}
-	p.Shards = make([]*pb.ViewShard, len(t.read))
-	shards := t.plannedShards()
+	p.Shards = make([]*pb.ViewShard, len(a.read))
+	shards := a.plannedShards()
 	for _, sh := range shards {
 		p.Shards[sh.Position] = sh
 	}
-	whole := &plan{ViewPlan: p, spans: t.spans, nodes: slices.Sorted(maps.Keys(t.copies.holders))}
+	whole := &plan{ViewPlan: p, spans: a.spans, nodes: slices.Sorted(maps.Keys(a.copies.holders))}
 	reqs := toEach(whole.nodes, &pb.PublishPlanRequest{Plan: p})
 	if len(whole.nodes) > maxUndivided {
-		reqs, err = divide(whole.header(), shards, t.copies.holders)
+		reqs, err = divide(whole.header(), shards, a.copies.holders)
 		if err != nil {
 			return err
 		}
 	}
-	s.dropCopies(slices.DeleteFunc(slices.Clone(t.asked), func(n base.StoreID) bool { return reqs[n] != nil }), t.id, "")
+	s.dropCopies(slices.DeleteFunc(slices.Clone(a.asked), func(n base.StoreID) bool { return reqs[n] != nil }), a.id, "")
 	err = callAll(s, bind(s, s.PublishPlan, peerClient.PublishPlan), reqs).Each(ctx,
 		func(base.StoreID, *pb.PublishPlanResponse) error { return nil })
 	if err == nil {

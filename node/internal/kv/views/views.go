@@ -175,17 +175,17 @@ func checkRange(start, end []byte) error {
 }
 
 type metrics struct {
-	tries, ended *prometheus.CounterVec
-	holdSeconds  prometheus.Histogram
-	phaseSeconds *prometheus.HistogramVec
-	open, kept   prometheus.Gauge
+	attempts, ended *prometheus.CounterVec
+	holdSeconds     prometheus.Histogram
+	phaseSeconds    *prometheus.HistogramVec
+	open, kept      prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	buckets := prometheus.ExponentialBuckets(0.0005, 2, 12)
 	f := promutil.With(reg)
 	m := &metrics{
-		tries: f.CounterVec("shardd_view_tries_total",
+		attempts: f.CounterVec("shardd_view_tries_total",
 			"Attempts of this node to open a view, by result: ok, or the phase that failed. Elections cause "+
 				"a few failures. If all attempts fail, see `shardctl health`.", "outcome"),
 		ended: f.CounterVec("shardd_view_ended_total",

@@ -162,7 +162,7 @@ func (c *viewCopy) state(sh *pb.ViewShard) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return fmt.Sprintf("%s@%d", base.ShardID(sh.ShardId), applied.Stamp), nil
+	return fmt.Sprintf("%s@%d", base.ShardID(sh.ShardId), applied.Timestamp), nil
 }
 
 // Walk passes to visit the rows of a range of user keys. A row has a routing key, and is valid during the call. This node must have
@@ -277,8 +277,8 @@ func (c *viewCopy) walk(sh *pb.ViewShard, span wire.Span, visit func(wire.Row) e
 		return err
 	}
 	for err == nil {
-		switch _, cut := it.Cut(); {
-		case cut:
+		switch _, stopped := it.StoppedAt(); {
+		case stopped:
 			err = mayGoOn()
 			it.Resume(c.work)
 		case len(own) > 0 && (!it.Valid() || bytes.Compare(own[0].Key, it.Key()) <= 0):

@@ -290,12 +290,12 @@ func (f *feeder) sendFiles(ctx context.Context, files []backup.FeedFile) error {
 // A file whose events exceed it is read again for the rest.
 func (f *feeder) sendSome(ctx context.Context, files []backup.FeedFile) (worked time.Duration, _ error) {
 	pool := f.s.forCatchUp
-	r := f.s.newRoom(pool, f.caller.Principal, f.out.address)
+	r := f.s.newReservation(pool, f.caller.Principal, f.out.address)
 	defer r.release()
 	var batch []*builder
 	need, share := 0, max(int(pool.Limit()-pool.Used())/4, leastShare)
 	for _, file := range files {
-		b := &builder{room: r, most: min(2*file.Bytes+lastBlock, share)} // half of a block may stay empty
+		b := &builder{reservation: r, most: min(2*file.Bytes+lastBlock, share)} // half of a block may stay empty
 		if len(batch) > 0 && need+b.most+file.Buffers > share {
 			break
 		}
@@ -349,7 +349,7 @@ func (f *feeder) read(ctx context.Context, files []backup.FeedFile, batch []*bui
 				if skip > 0 {
 					skip--
 				} else if b.need == 0 {
-					e.Stamp = e.Version // the encoding needs one
+					e.Timestamp = e.Version // the encoding needs one
 					b.addRow(e)
 				}
 			})
@@ -359,10 +359,10 @@ func (f *feeder) read(ctx context.Context, files []backup.FeedFile, batch []*bui
 }
 
 // sendEvents sends those of some encoded events that the fence lets through.
-func (f *feeder) sendEvents(ctx context.Context, parts [][]byte, r *room) error {
+func (f *feeder) sendEvents(ctx context.Context, parts [][]byte, r *reservation) error {
 	var hides func(wire.Span) (bool, error)
-	if f.caller.Fence != nil {
-		hides = f.caller.Fence.Filter(ctx)
+	if f.caller.RowGuard != nil {
+		hides = f.caller.RowGuard.Filter(ctx)
 	}
 	resp, size := &pb.ChangesResponse{}, 0
 	for _, part := range parts {
@@ -417,7 +417,7 @@ func hideBounds(e *feed.Event, hides func(wire.Span) (bool, error)) error {
 }
 
 // send adds the cursor to a response. r has the memory of its events, and may be nil if there are none.
-func (f *feeder) send(resp *pb.ChangesResponse, r *room) error {
+func (f *feeder) send(resp *pb.ChangesResponse, r *reservation) error {
 	resp.Cursor = f.cursor.Text(f.keys())
 	f.events.Add(uint64(len(resp.Events)))
 	f.s.fed.Add(float64(len(resp.Events)))

@@ -32,7 +32,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const (
-	patience     = 2 * time.Minute
+	waitTimeout  = 2 * time.Minute
 	pollInterval = 100 * time.Millisecond
 )
 
@@ -47,9 +47,9 @@ type cluster struct {
 func start(t *testing.T, nodes int, opts ...clienttest.Option) *cluster {
 	t.Helper()
 	c := clienttest.Start(t, append(opts, clienttest.WithNodes(nodes), clienttest.WithSplits([]byte("m")))...)
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	t.Cleanup(cancel)
-	return &cluster{c, t, ctx, c.Client(t, client.WithTimeout(patience))}
+	return &cluster{c, t, ctx, c.Client(t, client.WithTimeout(waitTimeout))}
 }
 
 func withHistory(bytes int64) clienttest.Option {
@@ -91,8 +91,8 @@ func (c *cluster) gateway() *clienttest.Node {
 	return c.Nodes()[i]
 }
 
-// awaitStandby waits until the replicas of both shards keep a history.
-func (c *cluster) awaitStandby() {
+// awaitKeepers waits until the replicas of both shards keep a history.
+func (c *cluster) awaitKeepers() {
 	c.until("all replicas stand by", func() bool {
 		shards, err := c.db.All().Shards(c.ctx)
 		return err == nil && !slices.ContainsFunc(c.Nodes(), func(n *clienttest.Node) bool {
@@ -198,7 +198,7 @@ func TestAWatchBeginsAtAKeyThatWasFoundAbsent(t *testing.T) {
 	})
 }
 
-func TestALateReaderBeginsAnewWithTheKeysConcerned(t *testing.T) {
+func TestALateReaderBeginsAgainWithTheKeysConcerned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 32 << 10
 		c := start(t, 1, withHistory(limit))
@@ -280,7 +280,7 @@ func TestPlainGRPCClientsWatchAndHoldUpNoStop(t *testing.T) {
 		foreign, err := feed.ParseCursor(req.GetCursor())
 		c.check(err)
 		ahead := feed.Cursor{Positions: slices.Clone(foreign.Positions)} // as after a recovery that has lost writes
-		ahead.Positions[0].Value.Stamp += 1 << 60
+		ahead.Positions[0].Value.Timestamp += 1 << 60
 		foreign.Cluster[0]++
 		for req, want := range map[*pb.WatchRequest]codes.Code{
 			{Start: []byte("b"), End: []byte("a")}:   codes.InvalidArgument,
@@ -309,7 +309,7 @@ func TestAWatchLeavesANodeThatIsCutOff(t *testing.T) {
 		c := start(t, 3)
 		w := c.watch(c.db.All())
 		w.expect("mark")
-		c.awaitStandby()
+		c.awaitKeepers()
 		c.put("a", "1")
 		w.expect("put a 1")
 		c.Partition(c.gateway())
@@ -359,7 +359,7 @@ func TestNoChangeIsLostToSplitsMergesMovesAndCrashes(t *testing.T) {
 		defer load.Watch(c.db.All(), false)()
 		defer load.Watch(c.db.All(), true)()
 		c.check(load.CatchUp(c.ctx))
-		c.awaitStandby()
+		c.awaitKeepers()
 		writing, stop := context.WithCancel(c.ctx)
 		var writers sync.WaitGroup
 		defer writers.Wait()
@@ -390,7 +390,7 @@ func TestNoChangeIsLostToSplitsMergesMovesAndCrashes(t *testing.T) {
 			func() { c.job(move) }, // no replica of the beginning is left
 			func() { c.gateway().Crash(t) },
 		} {
-			c.awaitStandby()
+			c.awaitKeepers()
 			c.check(load.CatchUp(c.ctx))
 			fault()
 			if c.check(load.CatchUp(c.ctx)); load.Count(client.EventReset) > 0 {
@@ -413,7 +413,7 @@ func TestAWatchOfManyShardsGetsEachRowOnceAndThenTheChanges(t *testing.T) {
 			keys, want = append(keys, fmt.Appendf(nil, "k%03d", i)), append(want, fmt.Sprintf("row k%03d vvvvvvvv", i))
 		}
 		nodes := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits(keys...))
-		c := &cluster{nodes, t, t.Context(), nodes.Client(t, client.WithTimeout(patience))}
+		c := &cluster{nodes, t, t.Context(), nodes.Client(t, client.WithTimeout(waitTimeout))}
 		for _, key := range keys {
 			c.put(string(key), strings.Repeat("v", 8<<10))
 		}

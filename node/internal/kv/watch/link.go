@@ -24,7 +24,7 @@ import (
 const linkTimeout = confirmTimeout + 2*time.Second
 
 // link is the follower's end. It returns the next response, as tail.next does.
-type link func(r *room, wait bool) (*poll, error)
+type link func(r *reservation, wait bool) (*poll, error)
 
 // connect returns a link to the tail of some pieces on a node. It lasts until ctx ends.
 func (s *Service) connect(ctx context.Context, node base.StoreID, history *changelog.History, req *pb.FollowChangesRequest) link {
@@ -32,7 +32,7 @@ func (s *Service) connect(ctx context.Context, node base.StoreID, history *chang
 		return (&remoteTail{s: s, ctx: ctx, node: node, first: req}).next
 	}
 	t := s.newTail(history, req)
-	return func(r *room, wait bool) (*poll, error) { return t.next(ctx, r, 0, wait) }
+	return func(r *reservation, wait bool) (*poll, error) { return t.next(ctx, r, 0, wait) }
 }
 
 // remoteTail is a tail on another node.
@@ -44,7 +44,7 @@ type remoteTail struct {
 	stream grpc.ClientStream // nil until the first request
 }
 
-func (t *remoteTail) next(r *room, wait bool) (*poll, error) {
+func (t *remoteTail) next(r *reservation, wait bool) (*poll, error) {
 	req := &pb.FollowChangesRequest{}
 	if t.stream == nil {
 		req.Start, req.End, req.Pieces = t.first.Start, t.first.End, t.first.Pieces
@@ -53,7 +53,7 @@ func (t *remoteTail) next(r *room, wait bool) (*poll, error) {
 	if wait && !slices.ContainsFunc(req.Pieces, func(p *pb.WatchPiece) bool { return p.Outcome != served }) {
 		req.WaitMs = uint32(heartbeat.Milliseconds())
 	}
-	p := &poll{resp: &pb.FollowChangesResponse{}, builder: builder{room: r}}
+	p := &poll{resp: &pb.FollowChangesResponse{}, builder: builder{reservation: r}}
 	reply := &rpc.Spliced{Message: p.resp, Field: polledEvents}
 	if err := t.exchange(req, reply); err != nil {
 		return nil, err
@@ -97,7 +97,7 @@ func (s *Service) openFor(req *pb.FollowChangesRequest) (*changelog.History, err
 }
 
 // nextForNode is next for another node. It first waits for the bytes that the pool has refused the last response.
-func (t *tail) nextForNode(ctx context.Context, r *room, refused int, most uint32, wait bool) (*poll, error) {
+func (t *tail) nextForNode(ctx context.Context, r *reservation, refused int, most uint32, wait bool) (*poll, error) {
 	if refused > 0 && !r.wait(ctx, refused, confirmTimeout) {
 		return nil, t.s.noMemory()
 	}
@@ -122,7 +122,7 @@ func (s *Service) serveTail(ctx context.Context, stream pb.WatchPeerService_Foll
 	defer history.Close()
 	t := s.newTail(history, req)
 	for refused := 0; err == nil; req, err = stream.Recv() {
-		r := s.newRoom(s.forNodes, "", "")
+		r := s.newReservation(s.forNodes, "", "")
 		p, err := t.nextForNode(ctx, r, refused, req.MaxBytes, req.WaitMs > 0)
 		if err == nil {
 			refused = p.refused

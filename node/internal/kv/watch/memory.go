@@ -30,8 +30,8 @@ import (
 const (
 	// smallResponse needs no reservation, so that slow readers of large ranges do not hold up those of a lock.
 	smallResponse = 4 << 10
-	// roomStep is the least by which a reservation grows, so that most small chunks need not touch the shared pool.
-	roomStep = 16 << 10
+	// reservationStep is the least by which a reservation grows, so that most small chunks need not touch the shared pool.
+	reservationStep = 16 << 10
 )
 
 // pool is memory for responses, and knows whose followers wait for it.
@@ -60,8 +60,8 @@ func (p *pool) othersWait(address string) bool {
 	return len(p.waiting) > min(p.waiting[address], 1)
 }
 
-// room is the memory of one response. Its size is fixed once it has a second user. Each user calls release in the end.
-type room struct {
+// reservation is the memory of one response. Its size is fixed once it has a second user. Each user calls release in the end.
+type reservation struct {
 	s         *Service
 	pool      *pool
 	principal string
@@ -69,23 +69,23 @@ type room struct {
 	users     atomic.Int32 // the owner, the queues of watchers, and the messages that gRPC holds
 }
 
-// newRoom returns a room for a small response. address is that of its only connection, or "".
-func (s *Service) newRoom(pool *pool, principal, address string) *room {
-	r := &room{s: s, pool: pool, principal: principal, memory: pool.Account(cmp.Or(principal, address)).Reservation()}
+// newReservation returns a room for a small response. address is that of its only connection, or "".
+func (s *Service) newReservation(pool *pool, principal, address string) *reservation {
+	r := &reservation{s: s, pool: pool, principal: principal, memory: pool.Account(cmp.Or(principal, address)).Reservation()}
 	r.users.Store(1)
 	return r
 }
 
 // size returns the bytes that fit.
-func (r *room) size() int { return max(int(r.memory.Size()), smallResponse) }
+func (r *reservation) size() int { return max(int(r.memory.Size()), smallResponse) }
 
 // fit reports whether the room holds so many bytes. It grows if the budget has them at once.
-func (r *room) fit(bytes int) bool {
-	return bytes <= r.size() || r.memory.Resize(int64(max(bytes, r.size()+roomStep)))
+func (r *reservation) fit(bytes int) bool {
+	return bytes <= r.size() || r.memory.Resize(int64(max(bytes, r.size()+reservationStep)))
 }
 
 // wait is like fit for an empty room, but waits until the timeout.
-func (r *room) wait(ctx context.Context, bytes int, timeout time.Duration) bool {
+func (r *reservation) wait(ctx context.Context, bytes int, timeout time.Duration) bool {
 	r.s.memoryWaits.Inc()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -93,22 +93,24 @@ func (r *room) wait(ctx context.Context, bytes int, timeout time.Duration) bool 
 }
 
 // shrink releases what a response of so many bytes does not need. The response must fit.
-func (r *room) shrink(bytes int) { r.memory.Resize(int64(bytes)) }
+func (r *reservation) shrink(bytes int) { r.memory.Resize(int64(bytes)) }
 
 // isReserved reports whether the pool counts the room. A response without events may have a nil room.
-func (r *room) isReserved() bool { return r != nil && r.size() > smallResponse }
+func (r *reservation) isReserved() bool { return r != nil && r.size() > smallResponse }
 
 // reserve makes the pool count even a small response, and reports whether it does.
-func (r *room) reserve() bool { return r == nil || r.isReserved() || r.memory.Resize(smallResponse+1) }
+func (r *reservation) reserve() bool {
+	return r == nil || r.isReserved() || r.memory.Resize(smallResponse+1)
+}
 
 // share adds a user.
-func (r *room) share() {
+func (r *reservation) share() {
 	if r != nil {
 		r.users.Add(1)
 	}
 }
 
-func (r *room) release() {
+func (r *reservation) release() {
 	if r != nil && r.users.Add(-1) == 0 {
 		r.memory.Release()
 	}
@@ -116,22 +118,22 @@ func (r *room) release() {
 
 // copies makes rooms of the same size as one room for other principals.
 type copies struct {
-	of   *room            // may be nil
-	made map[string]*room // nil for a principal without memory
+	of   *reservation            // may be nil
+	made map[string]*reservation // nil for a principal without memory
 }
 
 // get returns the room of a principal, and reports whether it has the memory.
-func (c *copies) get(principal string) (*room, bool) {
+func (c *copies) get(principal string) (*reservation, bool) {
 	if !c.of.isReserved() || c.of.principal == principal {
 		return c.of, true
 	}
 	r, known := c.made[principal]
 	if !known {
-		if r = c.of.s.newRoom(c.of.pool, principal, ""); !r.memory.Resize(c.of.memory.Size()) {
+		if r = c.of.s.newReservation(c.of.pool, principal, ""); !r.memory.Resize(c.of.memory.Size()) {
 			r = nil
 		}
 		if c.made == nil {
-			c.made = map[string]*room{}
+			c.made = map[string]*reservation{}
 		}
 		c.made[principal] = r
 	}
@@ -148,9 +150,9 @@ func (c *copies) release() {
 type loan struct{ hold *budget.Hold }
 
 // lend keeps some rooms for a message to an address.
-func lend(to string, rooms ...*room) loan {
-	var held []*room
-	for _, r := range rooms {
+func lend(to string, reservations ...*reservation) loan {
+	var held []*reservation
+	for _, r := range reservations {
 		if r.isReserved() {
 			r.share()
 			held = append(held, r)
@@ -160,7 +162,7 @@ func lend(to string, rooms ...*room) loan {
 		return loan{}
 	}
 	reader := budget.Reader{Timeout: sendTimeout}
-	reader.Short = func() bool { return slices.ContainsFunc(held, func(r *room) bool { return r.pool.Waiting() }) }
+	reader.Short = func() bool { return slices.ContainsFunc(held, func(r *reservation) bool { return r.pool.Waiting() }) }
 	reader.Gone = func(evict bool) bool {
 		switch s := held[0].s; {
 		case s.cfg.Gone(to, math.MaxInt64):
@@ -168,7 +170,7 @@ func lend(to string, rooms ...*room) loan {
 		case evict:
 			return s.evict(to, 0)
 		default:
-			return slices.ContainsFunc(held, func(r *room) bool { return r.pool.othersWait(to) }) && s.evict(to, heartbeat)
+			return slices.ContainsFunc(held, func(r *reservation) bool { return r.pool.othersWait(to) }) && s.evict(to, heartbeat)
 		}
 	}
 	return loan{budget.HoldUntilRead(reader, func() {

@@ -71,7 +71,7 @@ func (s *Service) checkOrigin(ctx context.Context, span wire.Span, c feed.Cursor
 func (s *Service) predates(ctx context.Context, span wire.Span, positions feed.Map[feed.Position], created time.Time) (bool, error) {
 	old := slices.ContainsFunc(positions, func(p feed.Piece[feed.Position]) bool {
 		// 0 is the version of an absent key, and 1 the mark of a shard that was never written to.
-		return p.Value.Phase == feed.NeedsStart && p.Value.Mark > 1 && p.Value.Mark < wire.StampAt(created)
+		return p.Value.Phase == feed.NeedsStart && p.Value.Mark > 1 && p.Value.Mark < wire.TimestampAt(created)
 	})
 	if !old || created.After(s.cfg.Clock.Wall()) { // a clock was ahead at init
 		return false, nil
@@ -80,9 +80,9 @@ func (s *Service) predates(ctx context.Context, span wire.Span, positions feed.M
 		return true, nil
 	}
 	// The key may have been written here by a leader whose clock was behind. If it exists, no deletion can be missed.
-	a, err := s.cfg.Router.Do(ctx, wire.Op{Code: wire.OpGet, Key: span.Start})
+	resp, err := s.cfg.Router.Do(ctx, wire.Op{Code: wire.OpGet, Key: span.Start})
 	if err != nil {
 		return false, status.Errorf(codes.Unavailable, "read the watched key; see `shardctl health`: %v", err)
 	}
-	return a.Code == wire.NotFound, nil
+	return resp.Code == wire.NotFound, nil
 }

@@ -53,11 +53,11 @@ var (
 )
 
 func positionOf(p *pb.WatchPiece) feed.Position {
-	return feed.Position{Phase: feed.Phase(p.Phase), Stamp: p.Stamp, Mark: p.Mark, Epoch: p.Epoch}
+	return feed.Position{Phase: feed.Phase(p.Phase), Timestamp: p.Stamp, Mark: p.Mark, Epoch: p.Epoch}
 }
 
 func pieceAt(start, end []byte, p feed.Position, offset uint64) *pb.WatchPiece {
-	return &pb.WatchPiece{Start: start, End: end, Phase: uint32(p.Phase), Stamp: p.Stamp, Mark: p.Mark, Epoch: p.Epoch, Offset: offset}
+	return &pb.WatchPiece{Start: start, End: end, Phase: uint32(p.Phase), Stamp: p.Timestamp, Mark: p.Mark, Epoch: p.Epoch, Offset: offset}
 }
 
 // poll collects a response.
@@ -75,8 +75,8 @@ type source struct {
 	caughtUp        func(context.Context) error
 }
 
-// answer says where the reader stands with the keys of src.
-func (p *poll) answer(src source, outcome pb.WatchPiece_Outcome, why error) {
+// respond says where the reader stands with the keys of src.
+func (p *poll) respond(src source, outcome pb.WatchPiece_Outcome, why error) {
 	out := pieceAt(src.Span.Start, src.Span.End, src.reader, 0)
 	switch out.Outcome = outcome; outcome {
 	case served:
@@ -92,14 +92,14 @@ func (p *poll) answer(src source, outcome pb.WatchPiece_Outcome, why error) {
 	p.resp.Pieces = append(p.resp.Pieces, out)
 }
 
-func (p *poll) cut(store watchedStore, pieces []*pb.WatchPiece) []source {
+func (p *poll) divide(store watchedStore, pieces []*pb.WatchPiece) []source {
 	out := make([]source, 0, len(pieces))
 	p.resp.Pieces = slices.Grow(p.resp.Pieces, len(pieces))
 	for _, piece := range pieces {
 		at, reader := piece.Start, positionOf(piece)
 		absentUntil := func(end []byte) {
 			if string(at) < string(end) {
-				p.answer(source{Feed: shard.Feed{Span: wire.Span{Start: at, End: end}}, reader: reader}, unavailable, errNoReplica)
+				p.respond(source{Feed: shard.Feed{Span: wire.Span{Start: at, End: end}}, reader: reader}, unavailable, errNoReplica)
 			}
 		}
 		for _, f := range store.Feeds(wire.Span{Start: piece.Start, End: piece.End}) {
@@ -118,7 +118,7 @@ func (p *poll) confirm(ctx context.Context, sources []source) []source {
 	starts := 0
 	for i := range sources {
 		src := &sources[i]
-		if now, _ := src.Position(); src.reader.Phase == feed.Following && src.reader.Stamp <= now.Stamp {
+		if now, _ := src.Position(); src.reader.Phase == feed.Following && src.reader.Timestamp <= now.Timestamp {
 			src.caughtUp = src.CatchUp(maxLag)
 		} else if starts++; starts <= maxStarts {
 			src.caughtUp = src.CatchUp(0)
@@ -127,11 +127,11 @@ func (p *poll) confirm(ctx context.Context, sources []source) []source {
 	out := sources[:0]
 	for _, src := range sources {
 		if src.caughtUp == nil {
-			p.answer(src, later, nil)
+			p.respond(src, later, nil)
 		} else if err := src.locate(ctx); err != nil {
-			p.answer(src, unavailable, err)
+			p.respond(src, unavailable, err)
 		} else if err := src.diverged(); err != nil {
-			p.answer(src, gap, err)
+			p.respond(src, gap, err)
 		} else {
 			out = append(out, src)
 		}
@@ -149,7 +149,7 @@ func (src *source) locate(ctx context.Context) (err error) {
 		return errRestoring
 	}
 	// A batch is acknowledged before its rows are written. A new reader must not take it for a later one.
-	for open := src.replica.Stamp; err == nil && src.reader.Phase != feed.Following && src.replica.Mark < open; {
+	for open := src.replica.Timestamp; err == nil && src.reader.Phase != feed.Following && src.replica.Mark < open; {
 		if !ctxutil.Sleep(ctx, 2*time.Millisecond) {
 			return fmt.Errorf("a batch keeps keys of %s locked; see `shardctl locks`", src.Desc.Shard)
 		}
@@ -157,9 +157,9 @@ func (src *source) locate(ctx context.Context) (err error) {
 	}
 	if err == nil && src.reader.Phase == feed.NeedsStart {
 		from := min(src.reader.Mark, src.replica.Mark)
-		src.reader = feed.Position{Phase: feed.Following, Stamp: from, Mark: from, Epoch: src.replica.Epoch}
+		src.reader = feed.Position{Phase: feed.Following, Timestamp: from, Mark: from, Epoch: src.replica.Epoch}
 		if below, skipped := src.Skipped(from); skipped { // a version, unlike a position, may come from another shard
-			src.reader.Stamp = below
+			src.reader.Timestamp = below
 		}
 	}
 	return err
@@ -167,13 +167,13 @@ func (src *source) locate(ctx context.Context) (err error) {
 
 // diverged returns an error if the reader may have seen writes that the shard does not have (N7).
 func (src *source) diverged() error {
-	_, skipped := src.Skipped(src.reader.Stamp)
+	_, skipped := src.Skipped(src.reader.Timestamp)
 	switch {
 	case src.reader.Phase != feed.Following:
 		return nil
 	case src.replica.Epoch > src.reader.Epoch+base.RecoveryJump/2:
 		return errRecovered
-	case src.reader.Stamp > src.replica.Stamp || skipped:
+	case src.reader.Timestamp > src.replica.Timestamp || skipped:
 		return errDiverged
 	}
 	return nil
@@ -181,7 +181,7 @@ func (src *source) diverged() error {
 
 // reachedBy reports whether a history with this floor has all that the reader lacks (N1). Floors only rise.
 func (src *source) reachedBy(floor feed.Map[uint64]) bool {
-	missing := func(p feed.Piece[uint64]) bool { return p.Value > src.reader.Stamp }
+	missing := func(p feed.Piece[uint64]) bool { return p.Value > src.reader.Timestamp }
 	return src.reader.Phase == feed.Following && !slices.ContainsFunc(floor.Within(string(src.Span.Start), string(src.Span.End)), missing)
 }
 
@@ -218,10 +218,10 @@ func (p *poll) readChanges(history *changelog.History, sources []source) (rest [
 		for _, piece := range at.Within(string(src.Span.Start), string(src.Span.End)) {
 			now := piece.Value
 			if now.Epoch = src.replica.Epoch; !excerpt.More {
-				now.Stamp, now.Mark = max(now.Stamp, src.replica.Stamp), max(now.Mark, src.replica.Mark)
+				now.Timestamp, now.Mark = max(now.Timestamp, src.replica.Timestamp), max(now.Mark, src.replica.Mark)
 			}
 			src.Span, src.reader = wire.Span{Start: []byte(piece.Start), End: []byte(piece.End)}, now
-			p.answer(src, served, nil)
+			p.respond(src, served, nil)
 		}
 	}
 	return rest
@@ -235,14 +235,14 @@ func (p *poll) readChunk(c *changelog.Chunk, at *feed.Map[feed.Position]) bool {
 			return false
 		}
 		if p.add(c.Events, c.Count); piece.Start == c.Start && piece.End == c.End {
-			piece.Value.Stamp = c.Stamp // as below, without allocating
+			piece.Value.Timestamp = c.Timestamp // as below, without allocating
 			return true
 		}
 	} else if !p.filterChunk(c, at.Within(c.Start, c.End)) {
 		return false
 	}
 	at.Update(c.Start, c.End, func(pos feed.Position) feed.Position {
-		pos.Stamp = max(pos.Stamp, c.Stamp)
+		pos.Timestamp = max(pos.Timestamp, c.Timestamp)
 		return pos
 	})
 	return true
@@ -250,7 +250,7 @@ func (p *poll) readChunk(c *changelog.Chunk, at *feed.Map[feed.Position]) bool {
 
 // filterChunk copies the events of a chunk that a reader lacks, if there is room.
 func (p *poll) filterChunk(c *changelog.Chunk, own feed.Map[feed.Position]) bool {
-	if !slices.ContainsFunc(own, func(piece feed.Piece[feed.Position]) bool { return piece.Value.Stamp < c.Stamp }) {
+	if !slices.ContainsFunc(own, func(piece feed.Piece[feed.Position]) bool { return piece.Value.Timestamp < c.Timestamp }) {
 		return true
 	}
 	size, count := 0, uint32(0)
@@ -269,7 +269,7 @@ func (p *poll) filterChunk(c *changelog.Chunk, own feed.Map[feed.Position]) bool
 // eachNew visits the events of a chunk that lie behind the positions. It cuts range deletions along those.
 func eachNew(c *changelog.Chunk, own feed.Map[feed.Position], visit func(*feed.Event)) {
 	var e feed.Event
-	isNew := func(pos feed.Position) bool { return e.Stamp > pos.Stamp && e.Version > pos.Mark }
+	isNew := func(pos feed.Position) bool { return e.Timestamp > pos.Timestamp && e.Version > pos.Mark }
 	for rest := c.Events; len(rest) > 0; {
 		if rest, _ = e.Decode(rest); !e.IsRange() { // encoded by this process
 			if piece := own.At(e.Key); piece != nil && isNew(piece.Value) {
@@ -311,7 +311,7 @@ func (p *poll) readRows(sources []source, maxBytes int) {
 	began, limit := time.Now(), p.bytes+maxBytes
 	for i, src := range sources {
 		if p.need > 0 || i > 0 && (p.bytes >= limit || time.Since(began) > rowsTime) {
-			p.answer(src, later, nil)
+			p.respond(src, later, nil)
 			continue
 		}
 		read := func() (shard.Page, error) { return src.proveUnchanged(src.Rows) }
@@ -322,16 +322,16 @@ func (p *poll) readRows(sources []source, maxBytes int) {
 		case errors.Is(err, errNotKept):
 			p.readPast(src, limit)
 		case err != nil:
-			p.answer(src, unavailable, err)
+			p.respond(src, unavailable, err)
 		case string(page.End) == string(src.Span.Start): // the first row has found no room
-			p.answer(src, later, nil)
+			p.respond(src, later, nil)
 		default:
 			done := src
 			done.Span.End, done.reader = page.End, src.replica
-			done.reader.Stamp, done.reader.Mark = page.Stamp, max(src.reader.Mark, src.replica.Mark)
-			p.answer(done, served, nil)
+			done.reader.Timestamp, done.reader.Mark = page.Timestamp, max(src.reader.Mark, src.replica.Mark)
+			p.respond(done, served, nil)
 			if src.Span.Start = page.End; string(src.Span.Start) < string(src.Span.End) {
-				p.answer(src, later, nil)
+				p.respond(src, later, nil)
 			}
 		}
 	}

@@ -18,11 +18,11 @@ import (
 	"github.com/shardd/shardd/shard/changelog"
 )
 
-// testRooms returns a function that creates rooms in one new pool.
-func testRooms(t *testing.T, limit int64, gone func(string, time.Duration) bool) func() *room {
+// testReservations returns a function that creates rooms in one new pool.
+func testReservations(t *testing.T, limit int64, gone func(string, time.Duration) bool) func() *reservation {
 	s := &Service{cfg: Config{Gone: gone, Logger: slog.New(slog.DiscardHandler)}, memoryWaits: prometheus.NewCounter(prometheus.CounterOpts{})}
 	pool := newPool(limit)
-	return func() *room { return s.newRoom(pool, "", "") }
+	return func() *reservation { return s.newReservation(pool, "", "") }
 }
 
 // chunkOf returns what a history of [b, y) makes of the events of a shard that reaches beyond it.
@@ -34,12 +34,12 @@ func chunkOf(events []feed.Event) *changelog.Chunk {
 }
 
 func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
-	newRoom := testRooms(t, 1<<20, nil)
+	newReservation := testReservations(t, 1<<20, nil)
 	rapid.Check(seeds.Rapid(t), func(rt *rapid.T) {
 		var events []feed.Event
 		for i := range uint64(rapid.IntRange(1, 4).Draw(rt, "events")) {
-			e := feed.Event{Kind: feed.Put, Key: []byte{rapid.ByteRange('b', 'x').Draw(rt, "key")}, Stamp: 5 + i}
-			if e.Version = e.Stamp - rapid.Uint64Range(0, 4).Draw(rt, "early"); rapid.IntRange(0, 5).Draw(rt, "kind") == 5 {
+			e := feed.Event{Kind: feed.Put, Key: []byte{rapid.ByteRange('b', 'x').Draw(rt, "key")}, Timestamp: 5 + i}
+			if e.Version = e.Timestamp - rapid.Uint64Range(0, 4).Draw(rt, "early"); rapid.IntRange(0, 5).Draw(rt, "kind") == 5 {
 				e.Kind, e.Value = feed.DeleteRange, []byte("z")
 			}
 			events = append(events, e)
@@ -47,39 +47,39 @@ func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
 		var at feed.Map[feed.Position]
 		bounds := rapid.SampledFrom([]string{"by", "by", "bm", "my", "bmy"}).Draw(rt, "bounds")
 		for i := range len(bounds) - 1 {
-			stamp := rapid.Uint64Range(0, 8).Draw(rt, "stamp")
-			at = at.Add(bounds[i:i+1], bounds[i+1:i+2], feed.Position{Stamp: stamp, Mark: rapid.Uint64Range(0, stamp).Draw(rt, "mark")})
+			timestamp := rapid.Uint64Range(0, 8).Draw(rt, "stamp")
+			at = at.Add(bounds[i:i+1], bounds[i+1:i+2], feed.Position{Timestamp: timestamp, Mark: rapid.Uint64Range(0, timestamp).Draw(rt, "mark")})
 		}
 		c, count := chunkOf(events), uint32(0)
 		var want []byte
 		eachNew(c, at, func(e *feed.Event) { want, count = e.Append(want), count+1 })
-		p := poll{builder: builder{room: newRoom()}}
+		p := poll{builder: builder{reservation: newReservation()}}
 		if !p.readChunk(c, &at) || !bytes.Equal(bytes.Join(p.parts, nil), want) || p.count != count || p.held != len(want) {
 			rt.Fatalf("%+v, want %d events in %q", p.events, count, want)
 		}
-		if slices.ContainsFunc(at, func(p feed.Piece[feed.Position]) bool { return p.Value.Stamp < c.Stamp }) {
-			rt.Fatalf("%v, want all at %d", at, c.Stamp)
+		if slices.ContainsFunc(at, func(p feed.Piece[feed.Position]) bool { return p.Value.Timestamp < c.Timestamp }) {
+			rt.Fatalf("%v, want all at %d", at, c.Timestamp)
 		}
 	})
-	c, p := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}}), poll{builder: builder{room: newRoom()}}
+	c, p := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Timestamp: 1}}), poll{builder: builder{reservation: newReservation()}}
 	if !p.readChunk(c, &feed.Map[feed.Position]{{Start: "b", End: "y"}}) || &p.parts[0][0] != &c.Events[0] {
 		t.Error("a reader that lacks all of a chunk gets a copy")
 	}
 }
 
-func TestEventsWithoutRoomAreNotBuilt(t *testing.T) {
+func TestEventsWithoutAReservationAreNotBuilt(t *testing.T) {
 	const size = 100 << 10
-	newRoom := testRooms(t, size, nil)
-	if !newRoom().fit(size) {
+	newReservation := testReservations(t, size, nil)
+	if !newReservation().fit(size) {
 		t.Fatal("no room in an empty budget")
 	}
-	large := feed.Event{Kind: feed.Put, Key: []byte("k"), Value: make([]byte, size), Version: 2, Stamp: 2}
-	c := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Stamp: 1}, large})
-	for stamp := range uint64(2) { // it would be shared, and copied
-		p, at := poll{builder: builder{room: newRoom()}}, feed.Map[feed.Position]{{Start: "b", End: "y"}}
-		at[0].Value.Stamp = stamp
-		if p.readChunk(c, &at) || p.addRow(&large) || len(p.parts) > 0 || p.need < size || at[0].Value.Stamp != stamp {
-			t.Errorf("from %d: %d parts, needs %d bytes, is at %v", stamp, len(p.parts), p.need, at)
+	large := feed.Event{Kind: feed.Put, Key: []byte("k"), Value: make([]byte, size), Version: 2, Timestamp: 2}
+	c := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Timestamp: 1}, large})
+	for timestamp := range uint64(2) { // it would be shared, and copied
+		p, at := poll{builder: builder{reservation: newReservation()}}, feed.Map[feed.Position]{{Start: "b", End: "y"}}
+		at[0].Value.Timestamp = timestamp
+		if p.readChunk(c, &at) || p.addRow(&large) || len(p.parts) > 0 || p.need < size || at[0].Value.Timestamp != timestamp {
+			t.Errorf("from %d: %d parts, needs %d bytes, is at %v", timestamp, len(p.parts), p.need, at)
 		}
 		if !p.addRow(&feed.Event{Kind: feed.Row, Key: []byte("small")}) {
 			t.Error("a small response finds no room")
@@ -91,8 +91,8 @@ func TestEventsWithoutRoomAreNotBuilt(t *testing.T) {
 func TestUnreadResponsesMakeWayForThoseThatWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 64 << 10
-		newRoom := testRooms(t, limit, func(_ string, still time.Duration) bool { return still == 0 })
-		unread, next := newRoom(), newRoom()
+		newReservation := testReservations(t, limit, func(_ string, still time.Duration) bool { return still == 0 })
+		unread, next := newReservation(), newReservation()
 		unread.wait(t.Context(), 2*limit, stallAfter) // more than there is: it has to be alone
 		loan := lend("", unread)
 		time.Sleep(sendTimeout * 2 / 3)
@@ -110,12 +110,12 @@ func TestUnreadResponsesMakeWayForThoseThatWait(t *testing.T) {
 	})
 }
 
-func TestAWatcherThatIsAheadOfItsFollowerGetsOnlyWhatItLacks(t *testing.T) {
-	put := func(b []byte, key string, stamp uint64) []byte {
-		return (&feed.Event{Kind: feed.Put, Key: []byte(key), Version: stamp, Stamp: stamp}).Append(b)
+func TestAWatcherThatIsAheadOfItsTailerGetsOnlyWhatItLacks(t *testing.T) {
+	put := func(b []byte, key string, timestamp uint64) []byte {
+		return (&feed.Event{Kind: feed.Put, Key: []byte(key), Version: timestamp, Timestamp: timestamp}).Append(b)
 	}
-	at := func(stamp uint64) feed.Position {
-		return feed.Position{Phase: feed.Following, Stamp: stamp, Mark: stamp}
+	at := func(timestamp uint64) feed.Position {
+		return feed.Position{Phase: feed.Following, Timestamp: timestamp, Mark: timestamp}
 	}
 	shared := response{progress: feed.Map[feed.Position]{}.Add("a", "z", at(6)), mark: new(uint64(6))}
 	shared.parts = [][]byte{put(put(nil, "b", 4), "b", 5), put(nil, "n", 6)}

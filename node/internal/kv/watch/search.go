@@ -64,30 +64,30 @@ type search struct {
 	gapReason   string
 }
 
-// answered returns a piece after its node's answer.
-func (f *follower) answered(p piece, answer *pb.WatchPiece) piece {
-	if p.served && (answer.Outcome == unavailable || answer.Outcome == gap) {
+// afterResponse returns a piece after its node's answer.
+func (f *tailer) afterResponse(p piece, response *pb.WatchPiece) piece {
+	if p.served && (response.Outcome == unavailable || response.Outcome == gap) {
 		f.s.failovers.Inc()
 	}
-	p.Position, p.served = positionOf(answer), answer.Outcome == served
+	p.Position, p.served = positionOf(response), response.Outcome == served
 	// A replica that is not up to date may name nodes that have none any more.
-	if len(answer.Nodes) > 0 && (answer.Outcome != unavailable || p.replicas[0] == 0) {
-		p.replicas = setOf(answer.Nodes)
+	if len(response.Nodes) > 0 && (response.Outcome != unavailable || p.replicas[0] == 0) {
+		p.replicas = setOf(response.Nodes)
 	}
-	if p.served || answer.Outcome == later && p.search == nil {
+	if p.served || response.Outcome == later && p.search == nil {
 		p.search = nil
 		return p
 	}
 	next := *cmp.Or(p.search, &search{since: time.Now()})
 	p.search = &next
-	switch answer.Outcome {
+	switch response.Outcome {
 	case later:
 		next.since = time.Now()
 		return p
 	case gap:
-		next.gaps, next.gapReason = append(slices.Clip(next.gaps), p.node), answer.Reason
+		next.gaps, next.gapReason = append(slices.Clip(next.gaps), p.node), response.Reason
 	default:
-		next.reason = fmt.Sprintf("%s: %s", p.node, answer.Reason)
+		next.reason = fmt.Sprintf("%s: %s", p.node, response.Reason)
 	}
 	next.tried = append(slices.Clip(next.tried), p.node)
 	p.node, p.linked = f.choose(p.replicas, next.tried), false
@@ -95,7 +95,7 @@ func (f *follower) answered(p piece, answer *pb.WatchPiece) piece {
 }
 
 // choose returns a node that was not tried, this one if possible, or 0.
-func (f *follower) choose(replicas nodeSet, tried []base.StoreID) (chosen base.StoreID) {
+func (f *tailer) choose(replicas nodeSet, tried []base.StoreID) (chosen base.StoreID) {
 	for _, node := range replicas {
 		if !slices.Contains(tried, node) && (chosen == 0 || node == f.s.cfg.Node) {
 			chosen = node
@@ -105,7 +105,7 @@ func (f *follower) choose(replicas nodeSet, tried []base.StoreID) (chosen base.S
 }
 
 // giveUpLocked ends the searches that have no hope, at the end of their rounds. Its error ends the follower.
-func (f *follower) giveUpLocked() error {
+func (f *tailer) giveUpLocked() error {
 	var lost feed.Map[string]
 	for i := range f.pieces {
 		p := &f.pieces[i]
@@ -127,7 +127,7 @@ func (f *follower) giveUpLocked() error {
 }
 
 // loseLocked tells the watchers that changes of [start, end) are missing. Those that accept a reset then get the rows.
-func (f *follower) loseLocked(start, end, why string) {
+func (f *tailer) loseLocked(start, end, why string) {
 	f.pieces.Update(start, end, func(old piece) piece {
 		return piece{node: cmp.Or(f.choose(old.replicas, nil), f.s.cfg.Node), replicas: old.replicas}
 	})
@@ -143,7 +143,7 @@ func resetOf(start, end, why string) *batch {
 }
 
 // lookUp asks the directory where keys are, and begins their next round. Without an answer it tries the known replicas.
-func (f *follower) lookUp(start, end string, pause time.Duration) {
+func (f *tailer) lookUp(start, end string, pause time.Duration) {
 	ctxutil.Sleep(f.ctx, pause)
 	ctx, cancel := context.WithTimeout(f.ctx, linkTimeout)
 	defer cancel()
@@ -158,7 +158,7 @@ func (f *follower) lookUp(start, end string, pause time.Duration) {
 	f.linkLocked()
 }
 
-func (f *follower) nextRoundLocked(start, end string, replicas nodeSet) {
+func (f *tailer) nextRoundLocked(start, end string, replicas nodeSet) {
 	f.pieces.Update(start, end, func(p piece) piece {
 		if p.node == 0 {
 			next := *p.search

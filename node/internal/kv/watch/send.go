@@ -73,8 +73,8 @@ func (o *outlet) isBlocked() bool {
 }
 
 // sendHeld sends a message that calls gone when gRPC is done with it, and keeps its rooms until then.
-func (o *outlet) sendHeld(message func(gone func()) any, rooms ...*room) error {
-	loan := lend(o.address, rooms...)
+func (o *outlet) sendHeld(message func(gone func()) any, reservations ...*reservation) error {
+	loan := lend(o.address, reservations...)
 	err := o.send(message(loan.end))
 	// If the client cancels the stream during the send, gRPC may accept the message and then drop it without releasing it.
 	if err != nil || o.stream.Context().Err() != nil {
@@ -86,7 +86,7 @@ func (o *outlet) sendHeld(message func(gone func()) any, rooms ...*room) error {
 }
 
 // sendPublic sends events as those of WatchResponse. The last response gets the cursor.
-func (o *outlet) sendPublic(parts [][]byte, r *room, cursor string) error {
+func (o *outlet) sendPublic(parts [][]byte, r *reservation, cursor string) error {
 	resp, size := &pb.WatchResponse{}, 0
 	for i, part := range parts {
 		for len(part) > 0 {
@@ -125,7 +125,7 @@ type message struct {
 // sharedMessage returns the message for a small batch of events, which the watchers of its follower encode only once. It returns nil
 // for any other response. Encoding a large one costs little more than copying it.
 func (w *watcher) sharedMessage(item queued) *rpc.Encoded {
-	b, f := item.batch, item.batch.follower
+	b, f := item.batch, item.batch.tailer
 	if item.own != &b.response || b.mark != nil || b.count == 0 || b.count > publicEvents || b.bytes > smallResponse {
 		return nil
 	}
@@ -181,9 +181,9 @@ type events struct {
 // builder collects events within their room.
 type builder struct {
 	events
-	room *room
-	most int // bytes; 0: as many as the room gets
-	need int // bytes with which a refused poll would go on; 0: nothing was refused
+	reservation *reservation
+	most        int // bytes; 0: as many as the room gets
+	need        int // bytes with which a refused poll would go on; 0: nothing was refused
 	// refused is need if the budget has refused, and 0 if most has.
 	refused int
 }
@@ -191,7 +191,7 @@ type builder struct {
 // take reports whether the response may hold n more bytes, and counts them if so.
 func (b *builder) take(n int) bool {
 	if b.most == 0 || b.held+n <= b.most {
-		if b.room.fit(b.held + n) {
+		if b.reservation.fit(b.held + n) {
 			b.held += n
 			return true
 		}

@@ -28,7 +28,7 @@ func TestAResponseForAStreamThatIsCanceledDuringItsSendKeepsNoMemory(t *testing.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	o := &outlet{allowed: func() error { return nil }, stream: droppingStream{ctx: ctx, cancel: cancel}, tooSlow: time.NewTimer(sendTimeout)}
-	r := testRooms(t, 1<<20, func(string, time.Duration) bool { return false })()
+	r := testReservations(t, 1<<20, func(string, time.Duration) bool { return false })()
 	if !r.fit(100 << 10) {
 		t.Fatal("the response does not fit")
 	}

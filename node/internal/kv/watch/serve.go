@@ -39,8 +39,8 @@ type Caller struct {
 	Principal string // "" if the caller has no name
 	// Allowed is asked before each response. Its error ends the watch.
 	Allowed func() error
-	// Fence keeps the watch away from the rows of keyspaces. It may be nil.
-	Fence Fence
+	// RowGuard keeps the watch away from the rows of keyspaces. It may be nil.
+	RowGuard RowGuard
 }
 
 // takeSlot counts a watch or a feed in s.open, or fails with a status.

@@ -97,18 +97,18 @@ func (ss *session) serveOne(ctx context.Context, w *watcher) error {
 }
 
 func (ss *session) sendOne(w *watcher, item queued) (err error) {
-	if item.room.isReserved() {
-		ss.out.holds.Store(item.room.pool)
+	if item.reservation.isReserved() {
+		ss.out.holds.Store(item.reservation.pool)
 		defer ss.out.holds.Store(nil)
 	}
 	if r := item.own; w.req.Packed {
 		resp := &pb.WatchResponse{PackedProgress: r.packed, Mark: r.mark}
 		err = ss.out.sendHeld(func(gone func()) any {
 			return &rpc.Spliced{Message: resp, Field: packedEvents, Parts: r.parts, Gone: gone}
-		}, item.room)
+		}, item.reservation)
 	} else if shared := w.sharedMessage(item); shared != nil {
 		err = ss.out.send(shared)
-	} else if err = ss.out.sendPublic(r.parts, item.room, w.cursorForEvents(r)); err == nil && r.mark != nil {
+	} else if err = ss.out.sendPublic(r.parts, item.reservation, w.cursorForEvents(r)); err == nil && r.mark != nil {
 		err = ss.sendCursor(w, r.mark)
 	}
 	item.batch.markSent()
@@ -306,13 +306,13 @@ func (ss *sharedSession) deliver(w *watcher, responses queue) error {
 
 // flush sends the message, even if it is empty.
 func (ss *sharedSession) flush() error {
-	rooms := make([]*room, len(ss.taken))
+	reservations := make([]*reservation, len(ss.taken))
 	for i, item := range ss.taken {
-		rooms[i] = item.room
+		reservations[i] = item.reservation
 	}
 	err := ss.out.sendHeld(func(gone func()) any {
 		return &rpc.Spliced{Message: ss.resp, Field: sharedEvents, Parts: ss.parts, Gone: gone}
-	}, rooms...)
+	}, reservations...)
 	for _, item := range ss.taken {
 		item.batch.markSent()
 	}

@@ -44,7 +44,7 @@ type tail struct {
 const idleGrid = markEvery / 10
 
 // notPushed is the position of keys that are pending or served elsewhere. No change follows it.
-var notPushed = feed.Position{Stamp: math.MaxUint64}
+var notPushed = feed.Position{Timestamp: math.MaxUint64}
 
 func (s *Service) newTail(history *changelog.History, req *pb.FollowChangesRequest) *tail {
 	at := feed.Map[feed.Position]{{Start: string(req.Start), End: string(req.End), Value: notPushed}}
@@ -53,13 +53,13 @@ func (s *Service) newTail(history *changelog.History, req *pb.FollowChangesReque
 
 // next returns the next response, with the events that fit into r and into most bytes, unless that is 0. If wait is set, it waits
 // for news, which takes a heartbeat at most.
-func (t *tail) next(ctx context.Context, r *room, most int, wait bool) (*poll, error) {
+func (t *tail) next(ctx context.Context, r *reservation, most int, wait bool) (*poll, error) {
 	for {
 		confirm := t.await(ctx, wait)
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}
-		p := &poll{resp: &pb.FollowChangesResponse{}, builder: builder{room: r, most: most}}
+		p := &poll{resp: &pb.FollowChangesResponse{}, builder: builder{reservation: r, most: most}}
 		if err := t.read(ctx, p, confirm); err != nil {
 			return nil, err
 		}
@@ -113,7 +113,7 @@ func (t *tail) read(ctx context.Context, p *poll, confirm bool) error {
 	if p.resp.Pushed = len(pieces) == 0; !p.resp.Pushed {
 		pushed := len(p.resp.Pieces)
 		sortPieces(pieces)
-		needRows := p.readChanges(t.history, p.confirm(ctx, p.cut(t.s.cfg.Store, pieces)))
+		needRows := p.readChanges(t.history, p.confirm(ctx, p.divide(t.s.cfg.Store, pieces)))
 		if err := p.readRowsInTurn(ctx, t.s.cfg.Scans, needRows); err != nil {
 			return err
 		}
@@ -136,9 +136,9 @@ func sortPieces(pieces []*pb.WatchPiece) {
 }
 
 // note takes in the answers of a poll that had the first n pending pieces. The next poll tries twice as many as this one has started.
-func (t *tail) note(answers []*pb.WatchPiece, n int) {
+func (t *tail) note(responses []*pb.WatchPiece, n int) {
 	var again []*pb.WatchPiece
-	for _, a := range answers {
+	for _, a := range responses {
 		at := notPushed
 		if a.Outcome == served {
 			at = positionOf(a)
@@ -175,9 +175,9 @@ func (t *tail) push(p *poll) {
 	for _, c := range read {
 		for _, piece := range t.at.Within(max(c.Start, done), c.End) {
 			if piece.Value != notPushed {
-				answer := pieceAt([]byte(piece.Start), []byte(piece.End), piece.Value, t.offset)
-				answer.Outcome = served
-				p.resp.Pieces = append(p.resp.Pieces, answer)
+				response := pieceAt([]byte(piece.Start), []byte(piece.End), piece.Value, t.offset)
+				response.Outcome = served
+				p.resp.Pieces = append(p.resp.Pieces, response)
 			}
 		}
 		done = max(done, c.End)

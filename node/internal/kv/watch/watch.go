@@ -2,7 +2,7 @@
 //
 //	tail.go      reads the change log of a node with replicas, as soon as that grows
 //	link.go      connects a tail to a follower, on the same node or from another
-//	follower.go  follows one range for all its watchers on this node, and encodes each response once
+//	tailer.go  follows one range for all its watchers on this node, and encodes each response once
 //	watcher.go   one watch, and its queue of responses
 //	session.go   one stream of a client, with one watch or many
 //
@@ -11,10 +11,10 @@
 //	poll.go     how a tail begins with some keys, and confirms that their replica is up to date
 //	past.go     serves a reader whom the history does not reach back to
 //	search.go   finds another replica for keys that have lost theirs
-//	standby.go  makes the other replicas keep the changes too
+//	keeper.go  makes the other replicas keep the changes too
 //	serve.go    what watches and feeds share: their limit, their streams and their list
 //	origin.go   detects readers that come from an earlier cluster with the same id
-//	fence.go    leaves out the rows of keyspaces
+//	rowguard.go    leaves out the rows of keyspaces
 //	send.go     builds and sends responses
 //	memory.go   the memory limit for events
 //	changes.go  a feed, which sends the changes in the archive instead of following replicas
@@ -113,15 +113,15 @@ type Service struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup // goroutines that use the store
 
-	mu       sync.Mutex // also orders enter and cancel
-	ranges   map[bounds]*watchedRange
-	standbys map[base.StoreID]*standby
+	mu      sync.Mutex // also orders enter and cancel
+	ranges  map[bounds]*watchedRange
+	keepers map[base.StoreID]*keeper
 }
 
 // New returns a Service. It takes calls until Run has ended.
 func New(cfg Config) *Service {
 	s := &Service{cfg: cfg, began: time.Now(), manifests: semaphore.NewWeighted(1)}
-	s.ranges, s.standbys = map[bounds]*watchedRange{}, map[base.StoreID]*standby{}
+	s.ranges, s.keepers = map[bounds]*watchedRange{}, map[base.StoreID]*keeper{}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	f := promutil.With(cfg.Registerer)
 	s.events = f.Counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")

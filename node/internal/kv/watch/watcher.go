@@ -57,7 +57,7 @@ func (r *response) after(skip feed.Map[feed.Position]) *response {
 	for _, p := range skip {
 		version = min(version, p.Value.Mark)
 		own.progress.Update(p.Start, p.End, func(at feed.Position) feed.Position {
-			at.Stamp, at.Mark, at.Epoch = max(at.Stamp, p.Value.Stamp), max(at.Mark, p.Value.Mark), max(at.Epoch, p.Value.Epoch)
+			at.Timestamp, at.Mark, at.Epoch = max(at.Timestamp, p.Value.Timestamp), max(at.Mark, p.Value.Mark), max(at.Epoch, p.Value.Epoch)
 			return at
 		})
 	}
@@ -70,16 +70,16 @@ func (r *response) after(skip feed.Map[feed.Position]) *response {
 // batch is a response as its follower has published it.
 type batch struct {
 	response
-	room     *room // of the principal that has paid for reading it
-	follower *follower
-	mayHide  bool   // a fence may hide some of its events
-	lost     string // why the response is a reset; "" if it is not
-	sent     bool   // to some watcher; guarded by watchedRange.mu
+	reservation *reservation // of the principal that has paid for reading it
+	tailer      *tailer
+	mayHide     bool   // a fence may hide some of its events
+	lost        string // why the response is a reset; "" if it is not
+	sent        bool   // to some watcher; guarded by watchedRange.mu
 }
 
 // markSent lets the follower read on.
 func (b *batch) markSent() {
-	f := b.follower
+	f := b.tailer
 	f.r.mu.Lock()
 	defer f.r.mu.Unlock()
 	if b.sent = true; f.last == b {
@@ -90,22 +90,22 @@ func (b *batch) markSent() {
 
 // queued is a batch, and what one watcher gets of it.
 type queued struct {
-	batch      *batch
-	room       *room // of the watcher's principal; the item is one of its users
-	own        *response
-	unfiltered bool // it has yet to pass the watcher's fence
+	batch       *batch
+	reservation *reservation // of the watcher's principal; the item is one of its users
+	own         *response
+	unfiltered  bool // it has yet to pass the watcher's fence
 }
 
 type queue []queued
 
 func (q *queue) push(item queued) {
-	item.room.share()
+	item.reservation.share()
 	*q = append(*q, item)
 }
 
 func (q *queue) clear() {
 	for _, item := range *q {
-		item.room.release()
+		item.reservation.release()
 	}
 	clear(*q)
 	*q = (*q)[:0]
@@ -137,7 +137,7 @@ type watcher struct {
 	isDue  bool // guarded by session.mu
 
 	// watchedRange.mu guards these fields.
-	follower    *follower // nil before it has begun, and after it has failed
+	tailer      *tailer // nil before it has begun, and after it has failed
 	origin      uint32
 	at          feed.Map[feed.Position] // behind the responses that the session has taken
 	hasCursor   bool                    // at is a position in this cluster (N6)
@@ -200,7 +200,7 @@ func (w *watcher) begin(ctx context.Context, cursor feed.Cursor) {
 		return
 	}
 	w.origin, w.at, w.hasCursor = b.origin, at, b.lost == nil
-	f := w.followLocked()
+	f := w.newTailerLocked()
 	if b.lost != nil {
 		f.publishLocked(resetOf(r.start, r.end, b.lost.Error()))
 	}
@@ -221,14 +221,14 @@ func (w *watcher) close() {
 
 // leaveLocked drops the queue, and removes the watcher from its follower. That ends with its last watcher.
 func (w *watcher) leaveLocked() {
-	if f := w.follower; f != nil {
+	if f := w.tailer; f != nil {
 		f.watchers = slices.DeleteFunc(f.watchers, func(other *watcher) bool { return other == w })
 		if len(f.watchers) == 0 {
 			f.stopLocked()
 		}
 	}
 	w.queue.clear()
-	w.follower = nil
+	w.tailer = nil
 }
 
 // goAloneLocked drops the queue, and has a new follower read it again once the session asks for more. The caller must remove the
@@ -236,7 +236,7 @@ func (w *watcher) leaveLocked() {
 func (w *watcher) goAloneLocked() {
 	w.queue.clear()
 	w.skip, w.isFull = nil, true
-	f := w.followLocked()
+	f := w.newTailerLocked()
 	f.pausedSince = time.Now()
 	f.linkLocked()
 	w.wake()
@@ -246,25 +246,25 @@ func (w *watcher) goAloneLocked() {
 func (w *watcher) giveMemoryBack() {
 	w.r.mu.Lock()
 	defer w.r.mu.Unlock()
-	if w.follower != nil && w.hasCursor && slices.ContainsFunc(w.queue, func(item queued) bool { return item.room.isReserved() }) {
+	if w.tailer != nil && w.hasCursor && slices.ContainsFunc(w.queue, func(item queued) bool { return item.reservation.isReserved() }) {
 		w.leaveLocked()
 		w.goAloneLocked()
 	}
 }
 
 // enqueueLocked adds a batch to the queue. The caller must wake the session.
-func (w *watcher) enqueueLocked(b *batch, r *room) {
+func (w *watcher) enqueueLocked(b *batch, r *reservation) {
 	own := &b.response
 	if w.skip != nil {
 		own = b.after(w.skip)
 		own.pack(w.session.s.cfg.Cluster, w.origin)
 	}
-	w.queue.push(queued{b, r, own, b.mayHide && w.caller.Fence != nil})
+	w.queue.push(queued{b, r, own, b.mayHide && w.caller.RowGuard != nil})
 	w.session.markDue(w)
 }
 
 func (w *watcher) failLocked(err error) {
-	w.follower, w.err = nil, err
+	w.tailer, w.err = nil, err
 	w.wake()
 }
 
@@ -302,8 +302,8 @@ func (w *watcher) take(out *queue) (err error) {
 	*out = append(*out, w.queue[:n]...)
 	w.queue = slices.Delete(w.queue, 0, n)
 	w.isFull = w.credit <= 0
-	if !w.isFull && w.follower != nil {
-		w.follower.offerLocked()
+	if !w.isFull && w.tailer != nil {
+		w.tailer.offerLocked()
 	}
 	if len(w.queue) == 0 {
 		return w.err
@@ -358,8 +358,8 @@ func (w *watcher) info() *pb.WatchInfo {
 	defer w.r.mu.Unlock()
 	if w.session.out.isBlocked() || w.starved.Load() != nil {
 		info.State = stateBlocked
-	} else if w.follower != nil {
-		info.State, _ = w.follower.stateLocked()
+	} else if w.tailer != nil {
+		info.State, _ = w.tailer.stateLocked()
 	}
 	return info
 }

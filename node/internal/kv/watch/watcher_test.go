@@ -66,7 +66,7 @@ func TestAWatchThatCannotOpenItsHistoryIsSentElsewhere(t *testing.T) {
 	})
 }
 
-func TestAFollowerLeavesItsOwnReplicaWhenThatStalls(t *testing.T) {
+func TestATailerLeavesItsOwnReplicaWhenThatStalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, dialed := stalledService(t), make(chan base.StoreID, 1)
 		s.cfg.Dial = func(node base.StoreID) (grpc.ClientConnInterface, error) {
@@ -78,7 +78,7 @@ func TestAFollowerLeavesItsOwnReplicaWhenThatStalls(t *testing.T) {
 		r.history = emptyHistory(r.span)
 		w := &watcher{session: s.newSession(eagerStream{ctx: t.Context()}, nil), r: r, at: feed.Map[feed.Position]{{Start: r.start, End: r.end}}}
 		r.mu.Lock()
-		f := w.followLocked()
+		f := w.newTailerLocked()
 		f.pieces[0].Value.replicas = nodeSet{1, 2}
 		f.linkLocked()
 		r.mu.Unlock()
@@ -94,14 +94,14 @@ func TestAFollowerLeavesItsOwnReplicaWhenThatStalls(t *testing.T) {
 	})
 }
 
-// gatedFence hides all events that it is asked about, once its channel is closed.
-type gatedFence struct {
-	Fence
+// gatedRowGuard hides all events that it is asked about, once its channel is closed.
+type gatedRowGuard struct {
+	RowGuard
 	open chan struct{}
 	err  error
 }
 
-func (f gatedFence) Filter(context.Context) func(wire.Span) (bool, error) {
+func (f gatedRowGuard) Filter(context.Context) func(wire.Span) (bool, error) {
 	return func(wire.Span) (bool, error) {
 		<-f.open
 		return true, f.err
@@ -132,7 +132,7 @@ func (g rig) watch(caller Caller) *watcher {
 	w := &watcher{session: g.session, id: uint64(len(g.watchers)), r: r, caller: caller, credit: rigCredit, done: func() {}}
 	w.at = feed.Map[feed.Position]{{Start: r.start, End: r.end}}
 	g.watchers[w.id] = w
-	f := w.followLocked()
+	f := w.newTailerLocked()
 	f.pieces[0].Value.served = true
 	g.t.Cleanup(f.cancel)
 	return w
@@ -144,11 +144,11 @@ func (g rig) publish(w *watcher, keys ...string) {
 	defer w.r.mu.Unlock()
 	b := &batch{response: response{mark: new(uint64(1))}}
 	for _, key := range keys {
-		put := feed.Event{Kind: feed.Put, Key: base.UserKey([]byte(key)), Value: make([]byte, rigCredit), Version: 1, Stamp: 1}
+		put := feed.Event{Kind: feed.Put, Key: base.UserKey([]byte(key)), Value: make([]byte, rigCredit), Version: 1, Timestamp: 1}
 		b.parts, b.count, b.bytes = append(b.parts, put.Append(nil)), b.count+1, b.bytes+put.Size()
 	}
-	w.follower.marked = time.Now()
-	w.follower.publishLocked(b)
+	w.tailer.marked = time.Now()
+	w.tailer.publishLocked(b)
 }
 
 // deliveries returns all that the session has put into its message, once it can add nothing more.
@@ -164,11 +164,11 @@ func (g rig) deliveries() []*pb.WatchDelivery {
 func TestAWatchThatWaitsForItsFenceHoldsUpNoOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, open := newRig(t), make(chan struct{})
-		fenced := g.watch(Caller{Principal: "fenced", Fence: gatedFence{open: open}})
-		failing := g.watch(Caller{Principal: "failing", Fence: gatedFence{open: open, err: status.Error(codes.PermissionDenied, "")}})
+		guarded := g.watch(Caller{Principal: "fenced", RowGuard: gatedRowGuard{open: open}})
+		failing := g.watch(Caller{Principal: "failing", RowGuard: gatedRowGuard{open: open, err: status.Error(codes.PermissionDenied, "")}})
 		other := g.watch(Caller{})
-		g.publish(fenced, base.KeyspaceRoot+"row")
-		g.publish(fenced)
+		g.publish(guarded, base.KeyspaceRoot+"row")
+		g.publish(guarded)
 		g.publish(failing, base.KeyspaceRoot+"row")
 		g.publish(other, "a")
 		if d := g.deliveries(); len(d) != 1 || d[0].Ids[0] != other.id {
@@ -180,8 +180,8 @@ func TestAWatchThatWaitsForItsFenceHoldsUpNoOther(t *testing.T) {
 			got[d.Ids[0]] = append(got[d.Ids[0]], d)
 		}
 		// The hidden event is as large as the credit, and the client would return nothing for it.
-		if d := got[fenced.id]; len(d) != 2 || d[0].EventBytes != 0 || fenced.starved.Load() != nil {
-			t.Errorf("got %v, starved since %v; want two responses without events", d, fenced.starved.Load())
+		if d := got[guarded.id]; len(d) != 2 || d[0].EventBytes != 0 || guarded.starved.Load() != nil {
+			t.Errorf("got %v, starved since %v; want two responses without events", d, guarded.starved.Load())
 		}
 		if d := got[failing.id]; len(d) != 1 || codes.Code(d[0].Code) != codes.PermissionDenied {
 			t.Errorf("got %v, want only the error of the fence", d)
@@ -194,7 +194,7 @@ func (g rig) share(principals ...string) (all []*watcher) {
 	for _, principal := range principals {
 		w := g.watch(Caller{Principal: principal})
 		w.r.history, all = emptyHistory(w.r.span), append(all, w)
-		if g.publish(w); w.follower != all[0].follower {
+		if g.publish(w); w.tailer != all[0].tailer {
 			g.t.Fatalf("%s has a follower of its own", principal)
 		}
 	}
@@ -209,27 +209,27 @@ func (g rig) exhaust(principal string) {
 	memory.Force(g.s.forCurrent.Limit() * 3 / 4)
 }
 
-func TestPrincipalsShareAFollowerAndPayForWhatTheyHold(t *testing.T) {
+func TestPrincipalsShareATailerAndPayForWhatTheyHold(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newRig(t)
 		all := g.share("ada", "tom", "tom", "eve")
-		ada, eve, f := all[0], all[3], all[0].follower
+		ada, eve, f := all[0], all[3], all[0].tailer
 		g.exhaust("eve")
 		defer eve.close()
 		publish := func(reserved, held int) {
-			b := &batch{response: response{events: events{held: held}, mark: new(uint64(2))}, room: f.reserve(t.Context(), g.s.forCurrent, reserved)}
+			b := &batch{response: response{events: events{held: held}, mark: new(uint64(2))}, reservation: f.reserve(t.Context(), g.s.forCurrent, reserved)}
 			f.locked(t.Context(), func() { f.publishLocked(b) })
-			b.room.release()
+			b.reservation.release()
 		}
 		const size = 32 << 10
-		if publish(size, smallResponse); eve.follower != f { // as if another watcher lagged
+		if publish(size, smallResponse); eve.tailer != f { // as if another watcher lagged
 			t.Error("a small response needs memory")
 		}
 		for _, w := range all {
 			w.queue.clear()
 		}
 		publish(size, size)
-		if eve.follower == f || len(eve.queue) > 0 || len(f.watchers) != 3 {
+		if eve.tailer == f || len(eve.queue) > 0 || len(f.watchers) != 3 {
 			t.Error("only the watcher without memory must have left")
 		}
 		expect := func(ofAda, ofTom int64) {
@@ -251,12 +251,12 @@ func TestNoWatcherWaitsForTheMemoryOfAnotherPrincipal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newRig(t)
 		all := g.share("eve", "ada")
-		eve, ada, f := all[0], all[1], all[0].follower
+		eve, ada, f := all[0], all[1], all[0].tailer
 		g.exhaust("eve")
 		go f.reserve(t.Context(), g.s.forCurrent, 32<<10)
 		synctest.Wait()
-		ada.follower.locked(t.Context(), func() { ada.follower.pieces[0].Value.served = true })
-		if g.publish(ada); ada.follower == f {
+		ada.tailer.locked(t.Context(), func() { ada.tailer.pieces[0].Value.served = true })
+		if g.publish(ada); ada.tailer == f {
 			t.Error("ada waits with eve")
 		}
 		ada.close()
@@ -270,9 +270,9 @@ func TestNoWatcherWaitsForTheMemoryOfAnotherPrincipal(t *testing.T) {
 func TestWatchersAtTheSamePositionsShareAnEncodedResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := newRig(t).share("", "", "")
-		all[2].at[0].Value.Stamp++
-		put := feed.Event{Kind: feed.Put, Key: base.UserKey([]byte("a")), Version: 1, Stamp: 1}
-		b := &batch{follower: all[0].follower, response: response{events: events{parts: [][]byte{put.Append(nil)}, count: 1}}}
+		all[2].at[0].Value.Timestamp++
+		put := feed.Event{Kind: feed.Put, Key: base.UserKey([]byte("a")), Version: 1, Timestamp: 1}
+		b := &batch{tailer: all[0].tailer, response: response{events: events{parts: [][]byte{put.Append(nil)}, count: 1}}}
 		var encoded []*rpc.Encoded
 		for _, w := range all {
 			encoded = append(encoded, w.sharedMessage(queued{batch: b, own: &b.response}))
@@ -287,23 +287,23 @@ func TestWatchersAtTheSamePositionsShareAnEncodedResponse(t *testing.T) {
 	})
 }
 
-func TestAWatcherThatIsCurrentJoinsNoFollowerThatLags(t *testing.T) {
-	for name, lag := range map[string]func(*follower){
-		"with changes left to read": func(f *follower) { f.behind[1] = true },
-		"with a blocked watcher":    func(*follower) { time.Sleep(2 * markEvery) },
+func TestAWatcherThatIsCurrentJoinsNoTailerThatLags(t *testing.T) {
+	for name, lag := range map[string]func(*tailer){
+		"with changes left to read": func(f *tailer) { f.behind[1] = true },
+		"with a blocked watcher":    func(*tailer) { time.Sleep(2 * markEvery) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				g := newRig(t)
 				slow, current, later := g.watch(Caller{}), g.watch(Caller{}), g.watch(Caller{})
 				g.publish(slow)
-				lag(slow.follower)
+				lag(slow.tailer)
 				g.publish(current)
-				if g.publish(later); current.follower == slow.follower || later.follower != current.follower {
+				if g.publish(later); current.tailer == slow.tailer || later.tailer != current.tailer {
 					t.Fatal("the current watchers must share a follower, but not the one that lags")
 				}
-				clear(slow.follower.behind)
-				if g.publish(slow); slow.follower != current.follower {
+				clear(slow.tailer.behind)
+				if g.publish(slow); slow.tailer != current.tailer {
 					t.Error("the slow watcher has caught up, but keeps its own follower")
 				}
 			})
@@ -327,12 +327,12 @@ func TestABlockedStreamEndsEarlyOnlyIfOthersWaitForItsMemory(t *testing.T) {
 			s.forCatchUp.addWaiters(waiter, 1)
 			ss := s.newSession(blockedStream{eagerStream{ctx: t.Context()}}, nil)
 			ss.out.address = "own"
-			r := s.newRoom(s.forCatchUp, "", "own")
+			r := s.newReservation(s.forCatchUp, "", "own")
 			r.fit(pollBytes)
 			w := &watcher{req: &pb.WatchRequest{Packed: true}}
-			b := &batch{follower: &follower{r: &watchedRange{}}}
+			b := &batch{tailer: &tailer{r: &watchedRange{}}}
 			err := s.runStream(&ss.out, func(context.Context, context.CancelCauseFunc) {
-				_ = ss.sendOne(w, queued{batch: b, room: r, own: &b.response}) // it fails when the test ends
+				_ = ss.sendOne(w, queued{batch: b, reservation: r, own: &b.response}) // it fails when the test ends
 			})
 			if err != want {
 				t.Errorf("while %q waits, the stream ends with %v, want %v", waiter, err, want)

@@ -29,7 +29,7 @@ type Balance struct {
 	Meta      *cluster.Meta
 	Jobs      *jobs.Runner
 	Policy    *control.PolicyCache
-	View      *control.View
+	View      *control.DriverView
 	Driver    *control.Driver
 	Snapshots *snapshotter.Service
 	Peers     *cluster.Peers
@@ -150,8 +150,8 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 		}
 		set.ByRegion = p.Set.ByRegion
 	}
-	var v *plan.View
-	s.View.Read(func(live *plan.View) { v = live.Clone() })
+	var v *plan.ClusterView
+	s.View.Read(func(live *plan.ClusterView) { v = live.Clone() })
 	if v == nil {
 		return nil, status.Error(codes.Unavailable, "the leader of the meta shard has no reports yet: try again")
 	}
@@ -184,7 +184,7 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 }
 
 // unmetRules returns the reasons for which ApplyZones would refuse the rules on the nodes of a trial.
-func unmetRules(set *rules.Set, v *plan.View, trial plan.Trial) (reasons []string) {
+func unmetRules(set *rules.Set, v *plan.ClusterView, trial plan.Trial) (reasons []string) {
 	stores := slices.DeleteFunc(activeStores(v), func(s rules.Store) bool { return slices.Contains(trial.Remove, s.ID) })
 	for i, labels := range trial.Add {
 		stores = append(stores, rules.Store{ID: ^base.StoreID(i), Labels: labels})

@@ -18,7 +18,7 @@ import (
 
 // Cluster handles the RPCs about the cluster as a whole: its status, its version, and recovery from the loss of a quorum.
 type Cluster struct {
-	View       *control.View
+	View       *control.DriverView
 	Dir        *placement.Directory
 	Meta       *cluster.Meta
 	Roster     *control.Roster

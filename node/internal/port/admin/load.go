@@ -22,7 +22,7 @@ import (
 type Load struct {
 	Meta   *cluster.Meta
 	Roster *control.Roster
-	View   *control.View
+	View   *control.DriverView
 	Ops    *shardops.Client
 	Clock  clock.Clock
 }
@@ -56,7 +56,7 @@ func (s *Load) top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, er
 	busierFirst := func(a, b measured) int {
 		return cmp.Or(cmp.Compare(b.value, a.value), cmp.Compare(a.ID, b.ID))
 	}
-	s.View.Read(func(v *plan.View) {
+	s.View.Read(func(v *plan.ClusterView) {
 		resp.ShardCount = uint64(v.Len())
 		var top []measured
 		for sh := range v.Shards("") {
@@ -135,7 +135,7 @@ func (s *Load) HotMap(ctx context.Context, req *pb.HotMapRequest) (*pb.HotMapRes
 	rows := int(min(cmp.Or(req.Rows, heatMapRows), maxHeatRows))
 	now, wall := s.Clock.Boot(), s.Clock.Wall()
 	resp := &pb.HotMapResponse{Unit: unit}
-	s.View.Read(func(*plan.View) {
+	s.View.Read(func(*plan.ClusterView) {
 		heat := s.View.HeatLocked().Map(now, back, columns, rows, req.By)
 		for _, b := range heat.Bounds {
 			resp.Bounds = append(resp.Bounds, []byte(b))

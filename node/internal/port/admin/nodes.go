@@ -24,7 +24,7 @@ type Nodes struct {
 	DryRun    *control.DryRun
 	Jobs      *jobs.Runner
 	Policy    *control.PolicyCache
-	View      *control.View
+	View      *control.DriverView
 	PlanNow   cluster.Wakeup // wakes the placement driver
 	Snapshots *snapshotter.Service
 	Logger    *slog.Logger
@@ -79,7 +79,7 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 	}
 	resp := &pb.DecommissionNodeResponse{Replicas: uint32(len(shards))}
 	resp.Blocked = s.DryRun.Blockers(node, nodes, shards)
-	s.View.Read(func(v *plan.View) {
+	s.View.Read(func(v *plan.ClusterView) {
 		if st := v.Store(node); st != nil {
 			resp.Leaders, resp.Bytes = uint32(st.Leaders), st.Bytes
 			if st.Silent() {

@@ -32,7 +32,7 @@ type localReplicas interface {
 type Shards struct {
 	Dir    *placement.Directory
 	Meta   *cluster.Meta
-	View   *control.View
+	View   *control.DriverView
 	Routes *cluster.Routes
 	Ops    *shardops.Client
 	Merger *shardops.Merger
@@ -44,9 +44,9 @@ type Shards struct {
 }
 
 const (
-	listPage    = 1000
-	maxListPage = 10_000
-	lifeEvents  = 100 // the default length of an event history
+	listPage      = 1000
+	maxListPage   = 10_000
+	historyEvents = 100 // the default length of an event history
 )
 
 func (s *Shards) ListShards(ctx context.Context, req *pb.ListShardsRequest) (*pb.ListShardsResponse, error) {
@@ -74,20 +74,20 @@ func (s *Shards) DescribeShard(ctx context.Context, req *pb.DescribeShardRequest
 	if err != nil {
 		return nil, err
 	}
-	answers := s.Ops.Replicas(ctx, d)
+	responses := s.Ops.Replicas(ctx, d)
 	newer := d
-	for _, a := range answers {
+	for _, a := range responses {
 		if a.Desc != nil && a.Desc.Epoch.Newer(newer.Epoch) {
 			newer = a.Desc
 		}
 	}
 	if newer != d {
-		d, answers = newer, s.Ops.Replicas(ctx, newer)
+		d, responses = newer, s.Ops.Replicas(ctx, newer)
 	}
 	info := shardInfo{desc: d}
 	resp := &pb.DescribeShardResponse{}
 	for i, r := range d.Replicas {
-		st := answers[i].Status
+		st := responses[i].Status
 		if st.Error != "" { // another node may reach the replica
 			st.Error = fmt.Sprintf("asked by %s: %s", s.Routes.Self.Store, st.Error)
 		}
@@ -110,9 +110,9 @@ func (s *Shards) ShardLog(ctx context.Context, req *pb.ShardLogRequest) (*pb.Sha
 	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ShardLog); !local {
 		return resp, err
 	}
-	limit := cmp.Or(int(req.Limit), lifeEvents)
+	limit := cmp.Or(int(req.Limit), historyEvents)
 	id := base.ShardID(req.ShardId)
-	events, err := s.Dir.Life(ctx, id, limit)
+	events, err := s.Dir.History(ctx, id, limit)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
@@ -183,7 +183,7 @@ type shardInfo struct {
 	state    stores.ShardState
 }
 
-func shardInfos(page []placement.Shard, view *control.View, store localReplicas) []shardInfo {
+func shardInfos(page []placement.Shard, view *control.DriverView, store localReplicas) []shardInfo {
 	descs := make([]*base.Descriptor, len(page))
 	for i := range page {
 		descs[i] = page[i].Desc

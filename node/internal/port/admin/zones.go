@@ -29,7 +29,7 @@ type Zones struct {
 	Dir      *placement.Directory
 	Meta     *cluster.Meta
 	Policy   *control.PolicyCache
-	View     *control.View
+	View     *control.DriverView
 	PlanNow  cluster.Wakeup // wakes the placement driver
 	Routes   *cluster.Routes
 	Clock    clock.Clock
@@ -77,7 +77,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 	var stores []rules.Store
 	counts := make(map[[2]string]int)
 	ranges := append(old.Set.Ranges(), next.Ranges()...)
-	s.View.Read(func(v *plan.View) {
+	s.View.Read(func(v *plan.ClusterView) {
 		stores = activeStores(v)
 		for _, r := range ranges {
 			counts[[2]string{string(r.Start), string(r.End)}] = shardsIn(v, string(r.Start), string(r.End))
@@ -116,7 +116,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 }
 
 // shardsIn counts the shards that lie in [start, end) or reach into it.
-func shardsIn(v *plan.View, start, end string) (n int) {
+func shardsIn(v *plan.ClusterView, start, end string) (n int) {
 	from := start
 	if sh := v.Find(start); sh != nil {
 		from = sh.Start
@@ -150,7 +150,7 @@ func (s *Zones) ExplainZones(ctx context.Context, req *pb.ExplainZonesRequest) (
 	wrong := make(map[base.StoreID]string)
 	var others []rules.Candidate
 	now := s.Clock.Boot()
-	s.View.Read(func(v *plan.View) {
+	s.View.Read(func(v *plan.ClusterView) {
 		for _, s := range v.Stores() {
 			labels[s.ID], wrong[s.ID] = maps.Clone(s.Labels), storeUnfit(s, &cfg, now)
 			if _, has := d.ReplicaOn(s.ID); !has && s.Listed && s.Commission != plan.Removed {
@@ -208,7 +208,7 @@ func labelText(labels map[string]string) string {
 	return strings.Join(out, ",")
 }
 
-func activeStores(v *plan.View) (stores []rules.Store) {
+func activeStores(v *plan.ClusterView) (stores []rules.Store) {
 	for _, s := range v.Stores() {
 		if s.Listed && s.Commission == plan.Active {
 			stores = append(stores, rules.Store{ID: s.ID, Labels: s.Labels})

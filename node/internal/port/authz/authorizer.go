@@ -9,7 +9,7 @@
 //	authorizer.go   who is the caller, and does the access document allow the method (see package rpcpolicy)?
 //	quota.go        is the caller within its limits?
 //	keys.go         does the caller have rights to the keys in the request?
-//	fence.go        does the request meet the rows of keyspaces (see package fence)?
+//	rowguard.go        does the request meet the rows of keyspaces (see package rowguard)?
 //	redact.go       which keys in the response must be hidden?
 //	audit.go        must the call be recorded?
 //
@@ -48,15 +48,15 @@ import (
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/node/internal/kv/views"
-	"github.com/shardd/shardd/node/internal/port/fence"
+	"github.com/shardd/shardd/node/internal/port/rowguard"
 )
 
 // Config is what an Authorizer needs.
 type Config struct {
-	Engine *engine.Engine // stores the node's copy of the access document
-	TLS    *nodetls.TLS   // nil without TLS
-	Audit  *audit.Log     // nil: nothing is recorded
-	Fence  *fence.Fence
+	Engine   *engine.Engine // stores the node's copy of the access document
+	TLS      *nodetls.TLS   // nil without TLS
+	Audit    *audit.Log     // nil: nothing is recorded
+	RowGuard *rowguard.Guard
 	// OptionalUserCerts lets a caller that uses TLS without a certificate be a user of a keyspace.
 	OptionalUserCerts bool
 	// Limits are the quotas of a caller for which the access document sets none.
@@ -265,23 +265,23 @@ func (a *Authorizer) Unary(ctx context.Context, req any, info *grpc.UnaryServerI
 		return nil, err
 	}
 	began := time.Now()
-	atFence := &callAtFence{authorization: p, audit: a.audit}
+	atRowGuard := &callAtRowGuard{authorization: p, audit: a.audit}
 	handler := next
 	switch rpcpolicy.Of(info.FullMethod).Allow {
 	case rpcpolicy.ByKeys:
 		next = func(ctx context.Context, req any) (any, error) {
-			return a.cfg.Fence.For(atFence).Unary(ctx, req, handler)
+			return a.cfg.RowGuard.For(atRowGuard).Unary(ctx, req, handler)
 		}
 	case rpcpolicy.Admins:
 		next = func(ctx context.Context, req any) (any, error) {
-			if err := a.cfg.Fence.For(atFence).AdmitAdmin(ctx, req); err != nil {
+			if err := a.cfg.RowGuard.For(atRowGuard).AdmitAdmin(ctx, req); err != nil {
 				return nil, err
 			}
 			return handler(ctx, req)
 		}
 	}
 	resp, err := a.call(ctx, p, info.FullMethod, req, next)
-	if !atFence.denied.Load() {
+	if !atRowGuard.denied.Load() {
 		a.audit.called(ctx, p.who, info.FullMethod, req, resp, err, time.Since(began))
 	}
 	return resp, err
@@ -362,7 +362,7 @@ func (a *Authorizer) Stream(srv any, ss grpc.ServerStream, info *grpc.StreamServ
 	if info.FullMethod != rpcpolicy.ClientStream && info.FullMethod != pb.CallService_Calls_FullMethodName {
 		return next(srv, ss)
 	}
-	// The operations and calls on these streams are authorized one by one (see StreamGuard and Unary). A stream over its quota is
+	// The operations and calls on these streams are authorized one by one (see StreamAuthorizer and Unary). A stream over its quota is
 	// rejected before the greeting, so the client knows that none of them was executed.
 	if who, counted := a.accountOf(ss.Context()); counted {
 		account, refusal := a.Quotas.table.Open(who, quota.Streams)

@@ -105,7 +105,7 @@ func (q *Quotas) Enter(host, principal string) (leave func(), err error) {
 
 // Refused implements intake.Accounts.
 func (q *Quotas) Refused(why error, stream uint32, _ string) []byte {
-	return nodetls.LastAnswer(stream, overLimit(why.(*quota.Refusal)))
+	return nodetls.LastResponse(stream, overLimit(why.(*quota.Refusal)))
 }
 
 // call counts a call of KVService until done is called.

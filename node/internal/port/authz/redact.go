@@ -117,14 +117,14 @@ func narrow(r *access.Rights, d *base.Descriptor, asked []byte, reverse bool) *b
 	return &out
 }
 
-// narrowAnswer narrows the descriptors in the response to an operation on a stream.
-func narrowAnswer(r *access.Rights, a *wire.Answer) {
-	if a.Code != wire.EpochMismatch {
+// narrowResponse narrows the descriptors in the response to an operation on a stream.
+func narrowResponse(r *access.Rights, resp *wire.Response) {
+	if resp.Code != wire.EpochMismatch {
 		return
 	}
-	ds, err := wire.DecodeDescriptors(a.Payload)
+	ds, err := wire.DecodeDescriptors(resp.Payload)
 	if err != nil {
-		a.Payload = nil
+		resp.Payload = nil
 		return
 	}
 	var out []byte
@@ -133,5 +133,5 @@ func narrowAnswer(r *access.Rights, a *wire.Answer) {
 			out = d.Append(out)
 		}
 	}
-	a.Payload = out
+	resp.Payload = out
 }

@@ -22,12 +22,12 @@ import (
 	"github.com/shardd/shardd/node/internal/call/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/kv/serve"
 	"github.com/shardd/shardd/node/internal/kv/watch"
-	"github.com/shardd/shardd/node/internal/port/fence"
+	"github.com/shardd/shardd/node/internal/port/rowguard"
 )
 
-// streamGuard implements serve.Guard. A stream may outlive many versions of the access document, so the rights of its client
+// streamAuthorizer implements serve.Authorizer. A stream may outlive many versions of the access document, so the rights of its client
 // are looked up again for each version.
-type streamGuard struct {
+type streamAuthorizer struct {
 	a      *Authorizer
 	ctx    context.Context // the stream's, which identifies the client
 	cached atomic.Pointer[streamRights]
@@ -45,12 +45,12 @@ type streamRights struct {
 	recheck time.Duration
 }
 
-// StreamGuard returns the serve.Guard that authorizes each operation on a client's stream.
-func (a *Authorizer) StreamGuard(stream context.Context) serve.Guard {
-	return &streamGuard{a: a, ctx: stream}
+// StreamAuthorizer returns the serve.Authorizer that authorizes each operation on a client's stream.
+func (a *Authorizer) StreamAuthorizer(stream context.Context) serve.Authorizer {
+	return &streamAuthorizer{a: a, ctx: stream}
 }
 
-func (g *streamGuard) current() *streamRights {
+func (g *streamAuthorizer) current() *streamRights {
 	doc, clock := g.a.doc.Load(), g.a.cfg.Clock
 	if r := g.cached.Load(); r != nil && r.doc == doc && g.stillHold(r) {
 		return r
@@ -66,7 +66,7 @@ func (g *streamGuard) current() *streamRights {
 }
 
 // stillHold reports whether rights that were found under the document in force need no new look.
-func (g *streamGuard) stillHold(r *streamRights) bool {
+func (g *streamAuthorizer) stillHold(r *streamRights) bool {
 	switch clock := g.a.cfg.Clock; {
 	case r.err != nil:
 		return clock.Boot() < r.recheck
@@ -79,8 +79,8 @@ func (g *streamGuard) stillHold(r *streamRights) bool {
 	}
 }
 
-// Denied implements serve.Guard.
-func (g *streamGuard) Denied(op *wire.Op) string {
+// Denied implements serve.Authorizer.
+func (g *streamAuthorizer) Denied(op *wire.Op) string {
 	r := g.current()
 	if r.err != nil {
 		g.a.audit.operation(r.who, op, denial{}, r.reason)
@@ -97,25 +97,25 @@ func (g *streamGuard) Denied(op *wire.Op) string {
 	return r.set.Denied(r.who.Principal, d.verb, d.on)
 }
 
-// Answered implements serve.Guard.
-func (g *streamGuard) Answered(a *wire.Answer) {
-	if a.Code != wire.EpochMismatch {
+// Redact implements serve.Authorizer.
+func (g *streamAuthorizer) Redact(resp *wire.Response) {
+	if resp.Code != wire.EpochMismatch {
 		return
 	}
 	if r := g.current(); r.err == nil && !r.unrestricted() {
-		narrowAnswer(r.rights, a)
+		narrowResponse(r.rights, resp)
 	}
 }
 
 // AdmitWatch authorizes a watch and counts it against the caller's quota until done is called. The watch must call
 // who.Allowed before each response, because the access document may change and the token may expire.
 func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (who watch.Caller, done func(), err error) {
-	return a.admitWatcher(stream, pb.WatchService_Watch_FullMethodName, req, fence.Gate.Watch)
+	return a.admitWatcher(stream, pb.WatchService_Watch_FullMethodName, req, rowguard.Gate.Watch)
 }
 
 // AdmitChanges is AdmitWatch for a feed, which needs the same grant.
 func (a *Authorizer) AdmitChanges(stream context.Context, req *pb.ChangesRequest) (who watch.Caller, done func(), err error) {
-	return a.admitWatcher(stream, pb.WatchService_Changes_FullMethodName, req, fence.Gate.Changes)
+	return a.admitWatcher(stream, pb.WatchService_Changes_FullMethodName, req, rowguard.Gate.Changes)
 }
 
 // watchedRange is the request of a watch or a feed.
@@ -125,8 +125,8 @@ type watchedRange interface {
 }
 
 func (a *Authorizer) admitWatcher(stream context.Context, method string, req watchedRange,
-	fenceOf func(g fence.Gate, start, end []byte) fence.Watch) (who watch.Caller, done func(), err error) {
-	g := &streamGuard{a: a, ctx: stream}
+	rowGuardOf func(g rowguard.Gate, start, end []byte) rowguard.Watch) (who watch.Caller, done func(), err error) {
+	g := &streamAuthorizer{a: a, ctx: stream}
 	allowed := func() (err error) {
 		r := g.current()
 		if r.err != nil {
@@ -148,8 +148,8 @@ func (a *Authorizer) admitWatcher(stream context.Context, method string, req wat
 	}
 	id := g.current().who
 	done, err = a.Quotas.call(id, req)
-	fenced := fenceOf(a.cfg.Fence.For(g), req.GetStart(), req.GetEnd())
-	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed, Fence: fenced}, done, err
+	guarded := rowGuardOf(a.cfg.RowGuard.For(g), req.GetStart(), req.GetEnd())
+	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed, RowGuard: guarded}, done, err
 }
 
 // AdmitTunnel counts a tunnel against the caller's quota until done is called. It records the tunnel in the audit log, because
@@ -181,7 +181,7 @@ func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	}
 	var last *pb.RestoreResponse
 	err = a.whileAllowed(ctx, method, func(ctx context.Context) error {
-		if err := a.cfg.Fence.For(&callAtFence{authorization: p, audit: a.audit}).AdmitAdmin(ctx, req); err != nil {
+		if err := a.cfg.RowGuard.For(&callAtRowGuard{authorization: p, audit: a.audit}).AdmitAdmin(ctx, req); err != nil {
 			return err
 		}
 		return restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {

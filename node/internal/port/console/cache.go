@@ -9,8 +9,8 @@ import (
 // cacheBytes bounds the snapshots that are kept for other viewers.
 const cacheBytes = 32 << 20
 
-// snapshot is a view at one moment. It does not change once it is shared.
-type snapshot struct {
+// cachedView is a view at one moment. It does not change once it is shared.
+type cachedView struct {
 	body    []byte     // JSON, also of an error
 	shards  *shardPage // only in the view of the shards, whose events are differences
 	err     error
@@ -18,7 +18,7 @@ type snapshot struct {
 }
 
 // size estimates the memory of a snapshot. A page of shards holds its rows a second time.
-func (s *snapshot) size() int { return 2*len(s.body) + 1024 }
+func (s *cachedView) size() int { return 2*len(s.body) + 1024 }
 
 type cacheKey struct {
 	scope string
@@ -26,8 +26,8 @@ type cacheKey struct {
 }
 
 type cacheEntry struct {
-	done     chan struct{}
-	snapshot *snapshot // set before done is closed; nil: its reader has left or was denied
+	done chan struct{}
+	view *cachedView // set before done is closed; nil: its reader has left or was denied
 }
 
 // cache lets all viewers of a scope share one read of each view, so that more viewers cost the cluster nothing more.
@@ -38,7 +38,7 @@ type cache struct {
 }
 
 // get returns a fresh snapshot. It calls read unless another viewer has done so or is doing so. It fails only with ctx.
-func (c *cache) get(ctx context.Context, key cacheKey, read func() *snapshot) (*snapshot, error) {
+func (c *cache) get(ctx context.Context, key cacheKey, read func() *cachedView) (*cachedView, error) {
 	for ctx.Err() == nil {
 		e, first := c.entry(key)
 		if first {
@@ -48,8 +48,8 @@ func (c *cache) get(ctx context.Context, key cacheKey, read func() *snapshot) (*
 		}
 		select {
 		case <-e.done:
-			if e.snapshot != nil {
-				return e.snapshot, nil
+			if e.view != nil {
+				return e.view, nil
 			}
 		case <-ctx.Done():
 		}
@@ -60,7 +60,7 @@ func (c *cache) get(ctx context.Context, key cacheKey, read func() *snapshot) (*
 func (c *cache) entry(key cacheKey) (e *cacheEntry, first bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if e := c.entries[key]; e != nil && (e.snapshot == nil || time.Now().Before(e.snapshot.expires)) {
+	if e := c.entries[key]; e != nil && (e.view == nil || time.Now().Before(e.view.expires)) {
 		return e, false
 	}
 	if c.entries == nil {
@@ -71,12 +71,12 @@ func (c *cache) entry(key cacheKey) (e *cacheEntry, first bool) {
 	return e, true
 }
 
-func (c *cache) publish(key cacheKey, e *cacheEntry, s *snapshot, share bool) {
+func (c *cache) publish(key cacheKey, e *cacheEntry, s *cachedView, share bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	defer close(e.done)
 	if share {
-		e.snapshot = s
+		e.view = s
 	}
 	if !share || c.bytes+s.size() > cacheBytes {
 		delete(c.entries, key)

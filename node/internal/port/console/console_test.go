@@ -279,13 +279,13 @@ func TestAViewerThatDoesNotReadIsDroppedAndDelaysNoStop(t *testing.T) {
 func TestViewersOfAScopeShareReadsAndLeaveNothingBehind(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var c cache
-		expect := func(what string, want int64, s snapshot, scopes ...string) {
+		expect := func(what string, want int64, s cachedView, scopes ...string) {
 			var reads atomic.Int64
 			for _, scope := range scopes {
-				go c.get(t.Context(), cacheKey{scope: scope}, func() *snapshot {
+				go c.get(t.Context(), cacheKey{scope: scope}, func() *cachedView {
 					reads.Add(1)
 					time.Sleep(time.Millisecond) // of the fake clock: the others arrive meanwhile
-					return &snapshot{body: s.body, err: s.err, expires: time.Now().Add(time.Minute)}
+					return &cachedView{body: s.body, err: s.err, expires: time.Now().Add(time.Minute)}
 				})
 			}
 			time.Sleep(time.Second)
@@ -293,11 +293,11 @@ func TestViewersOfAScopeShareReadsAndLeaveNothingBehind(t *testing.T) {
 				t.Errorf("%s: %d reads, want %d", what, reads.Load(), want)
 			}
 		}
-		expect("at the same time", 2, snapshot{}, "a", "a", "a", "b")
-		expect("while it is fresh", 0, snapshot{}, "a", "b")
-		expect("denials", 2, snapshot{err: status.Error(codes.PermissionDenied, "")}, "c", "c")
+		expect("at the same time", 2, cachedView{}, "a", "a", "a", "b")
+		expect("while it is fresh", 0, cachedView{}, "a", "b")
+		expect("denials", 2, cachedView{err: status.Error(codes.PermissionDenied, "")}, "c", "c")
 		for range 2 {
-			expect("too large to keep", 1, snapshot{body: make([]byte, cacheBytes/2)}, "d")
+			expect("too large to keep", 1, cachedView{body: make([]byte, cacheBytes/2)}, "d")
 		}
 		time.Sleep(time.Hour)
 		synctest.Wait()

@@ -89,7 +89,7 @@ func (c *Console) follow(ctx context.Context, v Viewer, q query, events chan<- e
 	shards := sentShards{seed: seed}
 	var sent uint64
 	for {
-		s, err := c.snapshot(ctx, v, q)
+		s, err := c.cached(ctx, v, q)
 		if err != nil {
 			return
 		}

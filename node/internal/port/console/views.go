@@ -130,7 +130,7 @@ func (c *Console) serveView(name string) handler {
 		if err != nil {
 			return err
 		}
-		s, err := c.snapshot(r.Context(), v, q)
+		s, err := c.cached(r.Context(), v, q)
 		if err != nil {
 			return status.FromContextError(err).Err()
 		}
@@ -141,14 +141,14 @@ func (c *Console) serveView(name string) handler {
 	}
 }
 
-// snapshot returns a view as a viewer may see it. It fails only with ctx; other errors are in the snapshot.
-func (c *Console) snapshot(ctx context.Context, v Viewer, q query) (*snapshot, error) {
-	return c.cache.get(ctx, cacheKey{v.Scope, q}, func() *snapshot {
+// cached returns a view as a viewer may see it. It fails only with ctx; other errors are in the snapshot.
+func (c *Console) cached(ctx context.Context, v Viewer, q query) (*cachedView, error) {
+	return c.cache.get(ctx, cacheKey{v.Scope, q}, func() *cachedView {
 		c.refreshes.Inc()
 		ctx, cancel := context.WithTimeout(ctx, readTimeout)
 		defer cancel()
 		content, intervals, err := views[q.view](reader{v, q, c.cfg.Backend}, ctx)
-		s := &snapshot{err: err}
+		s := &cachedView{err: err}
 		if err == nil {
 			s.body, s.err = json.Marshal(content)
 		}
@@ -352,7 +352,7 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 			Detail: "this node belongs to no cluster yet: start it with --join or, if there is no cluster yet, run `shardctl init`"}
 		return r.report(ctx, r.Client, &verdict.Survey{Checks: []verdict.Check{missing}}), 1, nil
 	}
-	asker := verdict.Asker{NoAnswer: noAnswer, At: func(n *pb.NodeInfo) (verdict.Node, error) {
+	asker := verdict.Asker{NoResponse: noResponse, At: func(n *pb.NodeInfo) (verdict.Node, error) {
 		if n.NodeId == self.NodeId {
 			return askedNode{r.Client}, nil
 		}
@@ -378,7 +378,7 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 	return r.report(ctx, from, s), max(2, len(s.Nodes)/nodesPerInterval, shardIntervals(int(s.Status.GetShards()))), nil
 }
 
-func noAnswer(address string, err error) string {
+func noResponse(address string, err error) string {
 	reason := status.Convert(err).Message()
 	if _, cause, ok := strings.Cut(reason, "connect: "); ok { // gRPC wraps the cause in three layers
 		reason = strings.TrimSuffix(cause, `"`)

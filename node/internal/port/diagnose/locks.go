@@ -26,7 +26,7 @@ import (
 
 // lockedStore is the part of shard.Store that Locks uses.
 type lockedStore interface {
-	Contended() (out []shard.ShardParts)
+	Contended() (out []shard.ShardParticipants)
 	Leader(id base.ShardID) (leader base.StoreID, term uint64, ok bool)
 }
 
@@ -59,17 +59,17 @@ func (ls *Locks) OfCluster(ctx context.Context, req *pb.ListLocksRequest) *pb.Li
 	defer cancel()
 	peers := ls.Peers.Others()
 	ids := slices.Sorted(maps.Keys(peers))
-	answers, errs := make([]*pb.ListLocksResponse, len(ids)), make([]error, len(ids))
+	responses, errs := make([]*pb.ListLocksResponse, len(ids)), make([]error, len(ids))
 	var wg sync.WaitGroup
 	for i, id := range ids {
 		wg.Go(func() {
-			answers[i], errs[i] = pb.NewAdminServiceClient(ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})).ListLocks(ctx,
+			responses[i], errs[i] = pb.NewAdminServiceClient(ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})).ListLocks(ctx,
 				&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})
 		})
 	}
 	resp := ls.OfNode(req)
 	wg.Wait()
-	for i, a := range answers {
+	for i, a := range responses {
 		if errs[i] != nil {
 			resp.UnreachableNodes = append(resp.UnreachableNodes, uint64(ids[i]))
 		}
@@ -100,7 +100,7 @@ func (ls *Locks) OfNode(req *pb.ListLocksRequest) *pb.ListLocksResponse {
 				resp.Locks = append(resp.Locks, l)
 			}
 		}
-		for _, p := range s.Parts.Locked() {
+		for _, p := range s.Participants.Locked() {
 			// The timestamp of an attempt is in the future if a clock was ahead.
 			age := max(clock.ApparentAge(wire.TimeOf(p.ID.Born()), now), ls.Batches.SeenFor(p.ID))
 			add(&pb.Lock{
@@ -109,7 +109,7 @@ func (ls *Locks) OfNode(req *pb.ListLocksRequest) *pb.ListLocksResponse {
 			}, &p.Locks)
 		}
 		for _, w := range s.Waiters {
-			add(queuedLock(&w, s.Parts), &w.Keys)
+			add(queuedLock(&w, s.Participants), &w.Keys)
 		}
 		if len(resp.Locks) > 2*maxListedLocks {
 			keepOldestLocks(resp, req.Limit)
@@ -120,9 +120,9 @@ func (ls *Locks) OfNode(req *pb.ListLocksRequest) *pb.ListLocksResponse {
 }
 
 // batchID is the half of the id that TxnID.String prints.
-func batchID(p *apply.Part) uint64 { return binary.BigEndian.Uint64(p.ID[8:]) }
+func batchID(p *apply.Participant) uint64 { return binary.BigEndian.Uint64(p.ID[8:]) }
 
-func queuedLock(w *shard.LockWaiter, parts *apply.Parts) *pb.Lock {
+func queuedLock(w *shard.LockWaiter, parts *apply.Participants) *pb.Lock {
 	l := &pb.Lock{State: "waiting", Operation: w.Op.String(), AgeMs: uint64(max(w.For.Milliseconds(), 0))}
 	if w.Op == wire.OpPrepare {
 		l.Operation = wire.OpBatch.String()

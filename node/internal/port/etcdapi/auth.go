@@ -113,7 +113,7 @@ type accounts struct{ *authz.Quotas }
 func (a accounts) Refused(why error, stream uint32, path string) []byte {
 	frames := a.Quotas.Refused(why, stream, path) // counts the refusal
 	if path == etcdpb.Auth_Authenticate_FullMethodName {
-		return nodetls.LastAnswer(stream, retryLogin(why.Error()))
+		return nodetls.LastResponse(stream, retryLogin(why.Error()))
 	}
 	return frames
 }

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 // mem.Buffer has unexported methods, so only a type that embeds one of gRPC's buffers can implement it. Today gRPC sends through
@@ -20,20 +20,20 @@ import (
 //   - A block embeds a real buffer of its own length, so no method can panic. That buffer holds only zeros.
 //   - Before it sends the first file, the port sends some blocks to itself. It uses blocks only if they arrive intact.
 
-// blockSource is a message that is read in blocks of spill.BlockBytes. It counts the references to all of them.
+// blockSource is a message that is read in blocks of spool.BlockBytes. It counts the references to all of them.
 type blockSource interface {
 	block(index int64) []byte
 	ref()
 	free()
 }
 
-var zeros [spill.BlockBytes]byte
+var zeros [spool.BlockBytes]byte
 
 // lazyBlocks returns the buffers of a message. Each begins with one reference.
 func lazyBlocks(source blockSource, size int64) mem.BufferSlice {
-	blocks := make(mem.BufferSlice, (size+spill.BlockBytes-1)/spill.BlockBytes)
+	blocks := make(mem.BufferSlice, (size+spool.BlockBytes-1)/spool.BlockBytes)
 	for i := range int64(len(blocks)) {
-		blocks[i] = &fileBlock{SliceBuffer: zeros[:min(spill.BlockBytes, size-i*spill.BlockBytes)], source: source, index: i}
+		blocks[i] = &fileBlock{SliceBuffer: zeros[:min(spool.BlockBytes, size-i*spool.BlockBytes)], source: source, index: i}
 	}
 	return blocks
 }
@@ -57,7 +57,7 @@ func (b *fileBlock) Slice(start, end int) mem.Buffer {
 
 // probeBlocks reports whether the gRPC of this program delivers the buffers that a function like lazyBlocks makes.
 func probeBlocks(blocksOf func(blockSource, int64) mem.BufferSlice) bool {
-	const size = 2*spill.BlockBytes + 1000 // frames begin and end inside blocks
+	const size = 2*spool.BlockBytes + 1000 // frames begin and end inside blocks
 	listener := bufconn.Listen(ioBuffer)
 	server := grpc.NewServer(grpc.ForceServerCodecV2(probe{}), grpc.WaitForHandlers(true),
 		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error { return stream.SendMsg(blocksOf(probe{}, size)) }))
@@ -79,7 +79,7 @@ func probeBlocks(blocksOf func(blockSource, int64) mem.BufferSlice) bool {
 // probe is a blockSource without zeros, and a codec that leaves bytes as they are.
 type probe struct{}
 
-func (probe) block(int64) []byte { return bytes.Repeat([]byte{1}, spill.BlockBytes) }
+func (probe) block(int64) []byte { return bytes.Repeat([]byte{1}, spool.BlockBytes) }
 func (probe) ref()               {}
 func (probe) free()              {}
 

@@ -11,7 +11,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/test/testutil"
 	keyspacebudget "github.com/shardd/shardd/keyspace/budget"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 )
 
 func TestTheProbeNoticesAGRPCThatBypassesTheBlocks(t *testing.T) {
@@ -43,13 +43,13 @@ func TestTheProbeNoticesAGRPCThatBypassesTheBlocks(t *testing.T) {
 
 func TestWithoutBlocksAFileIsSentFromMemoryOrRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		space := spill.Space{Account: keyspacebudget.New(32<<20, 0).NewAccount(), MaxMessageBytes: 1 << 20}
+		space := spool.Space{Account: keyspacebudget.New(32<<20, 0).NewAccount(), MaxMessageBytes: 1 << 20}
 		want := &etcdpb.RangeResponse{Count: 7}
 		for _, reserved := range []bool{true, false} {
 			m, released := testutil.Result(space.NewFile(keyspacebudget.Reservation{}))(t).NewMessage(), false
 			testutil.Must(t, m.Add(want))
 			unread := budget.HoldUntilRead(budget.Reader{}, func() { released = true })
-			sent, err := portCodec{}.Marshal(&spilledResponse{message: m, unread: unread, reserved: reserved})
+			sent, err := portCodec{}.Marshal(&spooledResponse{message: m, unread: unread, reserved: reserved})
 			got := &etcdpb.RangeResponse{}
 			testutil.Must(t, proto.Unmarshal(sent.Materialize(), got))
 			sent.Free()

@@ -12,7 +12,7 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/keyspace"
 	"github.com/shardd/shardd/keyspace/budget"
-	"github.com/shardd/shardd/keyspace/spill"
+	"github.com/shardd/shardd/keyspace/spool"
 	"github.com/shardd/shardd/keyspace/users"
 	"github.com/shardd/shardd/node/internal/call/decoding"
 	"github.com/shardd/shardd/node/internal/port/authz"
@@ -91,10 +91,10 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	if err != nil {
 		return nil, m.clientError(ctx, c.blameToken(err))
 	}
-	if spilled := c.output.Spilled; spilled != nil {
-		c.output.Spilled = nil
+	if spooled := c.output.Spooled; spooled != nil {
+		c.output.Spooled = nil
 		sendUncompressed(ctx)
-		return s.holdSpilled(c, spilled), nil
+		return s.holdSpooled(c, spooled), nil
 	}
 	return s.holdResponse(c, resp.(proto.Message)), nil
 }
@@ -202,8 +202,8 @@ func (s *admittedStream) SendMsg(m any) error {
 		s.call.record(s.unrecorded, nil, nil)
 		s.unrecorded = nil
 	}
-	if spilled, ok := m.(*spill.Message); ok {
-		return s.sendSpilled(spilled)
+	if spooled, ok := m.(*spool.Message); ok {
+		return s.sendSpooled(spooled)
 	}
 	if s.ctx.Err() != nil {
 		return context.Cause(s.ctx)
@@ -218,10 +218,10 @@ func (s *admittedStream) SendMsg(m any) error {
 	return s.ServerStream.SendMsg(held)
 }
 
-func (s *admittedStream) sendSpilled(m *spill.Message) error {
+func (s *admittedStream) sendSpooled(m *spool.Message) error {
 	if s.ctx.Err() != nil {
 		m.Close()
 		return context.Cause(s.ctx)
 	}
-	return s.ServerStream.SendMsg(s.server.holdSpilled(s.call, m))
+	return s.ServerStream.SendMsg(s.server.holdSpooled(s.call, m))
 }

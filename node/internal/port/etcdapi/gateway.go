@@ -45,8 +45,8 @@ func (s *Server) newBridge() *inproc.Bridge {
 // localConnKey is the key under which the context of a request has its *inproc.Conn.
 type localConnKey struct{}
 
-// Release implements inproc.Spilled.
-func (r *spilledResponse) Release() { r.unread.Release() }
+// Release implements inproc.Spooled.
+func (r *spooledResponse) Release() { r.unread.Release() }
 
 // jsonCodec reads and writes the JSON of etcd. jsonerrors.go adds fields to its errors.
 type jsonCodec struct{ *gateway.JSONPb }

@@ -26,9 +26,9 @@ type responseWriter struct {
 
 // Write implements http.ResponseWriter. The gateway calls it once for each message, and once for the line end in a stream.
 func (w *responseWriter) Write(text []byte) (int, error) {
-	write, spilled := messageWriter(w.local, text)
+	write, spooled := messageWriter(w.local, text)
 	var err error
-	if (spilled || len(text) > writeChunk) && w.sendsChunks() {
+	if (spooled || len(text) > writeChunk) && w.sendsChunks() {
 		err = w.writeAsOneChunk(write)
 	} else {
 		err = write(timedWriter{w, w.ResponseWriter})
@@ -82,22 +82,22 @@ func (c *byteCounter) Write(b []byte) (int, error) {
 // messageWriter returns a function that writes the gateway's text for the last response of a connection. If that response is in a
 // file, the gateway has encoded an empty message, and the content of the file takes the place of that message.
 func messageWriter(local *inproc.Conn, text []byte) (write func(io.Writer) error, inFile bool) {
-	spilled, kind := local.TakeSpilled()
+	spooled, kind := local.TakeSpooled()
 	return func(w io.Writer) error {
 		rest := text
-		if spilled != nil {
+		if spooled != nil {
 			var before []byte
 			before, rest, _ = bytes.Cut(text, []byte("{}"))
 			if _, err := w.Write(before); err != nil {
 				return err
 			}
-			if err := spilled.(*spilledResponse).writeJSON(w, kind); err != nil {
+			if err := spooled.(*spooledResponse).writeJSON(w, kind); err != nil {
 				return err
 			}
 		}
 		_, err := w.Write(rest)
 		return err
-	}, spilled != nil
+	}, spooled != nil
 }
 
 // Flush implements http.Flusher.

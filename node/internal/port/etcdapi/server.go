@@ -12,7 +12,7 @@
 //	hosts.go        which host names mean a keyspace
 //	size.go         the limit on the size of a request
 //	unread.go       the memory of responses that the client has not read yet
-//	spilled.go      sending a response that is in a temporary file
+//	spooled.go      sending a response that is in a temporary file
 //	blocks.go       the buffers through which gRPC reads such a file
 //	kv.go           the KV, Watch and Lease services
 //	renewals.go     a stream of renewals

@@ -1,0 +1,320 @@
+package reclaim
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/space"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/freespace"
+)
+
+// Overwrites can fill the blob files with garbage long before a pass is due. So the Reclaimer also checks the garbage after each
+// flush. If there is too much, it sweeps: it compacts a range and copies its values in key order, which makes scans cheap too.
+//
+// A blob file is freed only when all its values have been copied, and a flush has values from everywhere. The keys are therefore
+// divided into a few stripes, and flushes and compactions end their files at the edges. A sweep takes the stripe where it frees the
+// most for each copied byte. Under uniform writes the stripes take turns, and each has twice the mean garbage when its turn comes.
+//
+// Files cross the edges if they are older than these, or were written while files were not cut (stripes.go). A sweep
+// does not count on freeing such files. If no stripe is worth a sweep, the garbage makes a pass due instead.
+const (
+	// repackFrom is the ratio of garbage to live values from which stripes are swept, and usualGarbage the ratio at which the sweeps
+	// keep up with uniform overwrites.
+	repackFrom, usualGarbage = 0.25, 0.36
+	// overdueFrom is the ratio from which writes slow down for a sweep, or a pass begins.
+	overdueFrom = 0.6
+	// leastGain is the least that a sweep must free for each byte that it copies.
+	leastGain = 1.0 / 6
+	// leastScale is the size, in memtables, to which the ratios apply in a smaller store. Most blob files of a small store soon
+	// become garbage as a whole.
+	leastScale = 40
+	// stripes is about the number of stripes. Each adds two files to a flush.
+	stripes = 12
+	// largestStripe is the largest fraction of usage.scale that a sweep copies. Without edges, the whole store is one stripe.
+	largestStripe = 0.25
+	// mostCredit is the fraction of usage.scale that may be saved up as credit. A failed attempt to sweep costs as much.
+	mostCredit = 0.25 / stripes
+	// stripedFrom is the size of the values, in memtables, from which a store has stripes.
+	stripedFrom = 4
+	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait. Each step forces a flush.
+	stepMemTables = 12
+)
+
+// These errors say why sortValues has not begun.
+var (
+	errSortLater  = errors.New("values must not be copied now")
+	errUnsortable = errors.New("the range has no tables, or a damaged one")
+)
+
+// repacker is the state of the sweeps.
+type repacker struct {
+	wake  chan struct{}
+	cuts  atomic.Pointer[edges] // nil while files are not cut
+	step  atomic.Pointer[edges] // the bounds of the running step of a sweep, or nil
+	began atomic.Uint64         // usage.flushed at the start of the running series of sweeps; 0 if there is none
+
+	// Owned by the goroutine that calls Sweep and Poll.
+	edges       edges
+	flushed     uint64  // usage.flushed at the last check
+	saved       bool    // the file has these edges
+	checked     usage   // when the edges were last checked
+	overwritten bool    // between the last two checks, enough writes have replaced values that sweeps will begin
+	ended       uint64  // usage.flushed at the end of the last sweep
+	credit      float64 // bytes that may be copied; a sweep may overdraw it
+	left        stripe  // what an interrupted sweep has still to do; Hi is nil if there is none
+	freed       float64 // bytes that sweeps have added to Config.Reclaimed since the last pass began
+	repacked    bool    // since the last pass
+}
+
+// usage describes the blob files of a store. Live and garbage are uncompressed bytes of values.
+type usage struct {
+	live, garbage float64
+	scale         float64 // live, or leastScale memtables
+	hiding        float64 // fraction of the values above the last level that are assumed to hide older ones
+	expansion     float64 // uncompressed bytes for each byte on disk
+	flushed       uint64  // size of the blob files of all flushes so far
+}
+
+// usageOf estimates the garbage. An overwritten value counts as referenced until a compaction meets both entries. A store with much
+// known garbage is being overwritten, so its upper levels are assumed to hide up to as much again.
+func (r *Reclaimer) usageOf(m *pebble.Metrics) usage {
+	b := &m.BlobFiles
+	u := usage{flushed: m.Levels[0].BlobBytesFlushed, expansion: float64(max(b.ValueSize, 1)) / float64(max(b.LiveSize, 1))}
+	var upper float64
+	for i := range lsm.LastLevel {
+		upper += float64(m.Levels[i].EstimatedReferencesSize) * u.expansion
+	}
+	referenced := float64(b.ReferencedValueSize)
+	known := max(float64(b.ValueSize)-referenced, 0)
+	hidden := min(upper, known, referenced/2)
+	u.live, u.garbage, u.hiding = referenced-hidden, known+hidden, hidden/max(upper, 1)
+	u.scale = max(u.live, float64(leastScale*r.MemTableBytes))
+	return u
+}
+
+// copiesPerWrite returns how many bytes are swept for each flushed byte. At usualGarbage, a sweep frees twice that ratio for each
+// byte. The pace rises gradually, so that writes do not slow down all at once. A large deletion is left to the passes.
+func (u usage) copiesPerWrite() float64 {
+	urgency := min(u.garbage/u.scale, overdueFrom) / usualGarbage
+	return urgency * urgency / (2 * usualGarbage)
+}
+
+// NoteFlush must be called after each flush. It does not block.
+func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.repacker.wake) }
+
+// Follow must be called with Pebble's metrics after each flush.
+func (r *Reclaimer) Follow(m *pebble.Metrics) {
+	u := r.usageOf(m)
+	large := u.live >= u.scale // in a small store, one compaction frees the files whose values it copies
+	r.Rewrites.overdue.Store(large && u.garbage > overdueFrom*u.scale)
+}
+
+// Debt returns the bytes of garbage for which writes should slow down. Only what was flushed while sweeps have run without a
+// break counts, so garbage that cannot be swept slows nobody.
+func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
+	u, began := r.usageOf(m), r.repacker.began.Load()
+	excess := u.garbage - overdueFrom*u.scale
+	if began == 0 || excess <= 0 || u.flushed < began {
+		return 0
+	}
+	return min(u.flushed-began, uint64(excess/u.expansion))
+}
+
+// Repack sweeps one stripe if the recent writes call for it, and reports whether it has done so. Only the goroutine that calls Poll
+// may call it.
+func (r *Reclaimer) Repack(ctx context.Context) bool {
+	s, m := &r.repacker, r.DB.Metrics()
+	if u := r.usageOf(m); u.flushed != s.flushed {
+		s.credit = min(s.credit+u.copiesPerWrite()*float64(u.flushed-s.flushed)*u.expansion, mostCredit*u.scale)
+		s.flushed = u.flushed
+		r.planCuts(ctx, u, int64(m.BlobFiles.LiveCount))
+		if s.credit > 0 && u.garbage >= repackFrom*u.scale {
+			s.began.CompareAndSwap(0, u.flushed)
+			if r.repackBest(ctx, u) {
+				ctxutil.Poke(s.wake) // the next call continues or ends the series
+				return true
+			}
+		}
+	}
+	s.began.Store(0)
+	return false
+}
+
+// maySort reports whether values may be copied outside of a pass. A view would keep the old files.
+func (r *Reclaimer) maySort(ctx context.Context) bool {
+	return ctx.Err() == nil && r.Level() == space.SpaceOK && !r.ViewsOpen() && !r.Damage.HasDamagedBlobs() &&
+		r.Status().Step != ReclaimWaiting
+}
+
+// repackBest finishes an interrupted sweep or else sweeps the stripe that gains most, and reports whether it has done so.
+func (r *Reclaimer) repackBest(ctx context.Context, u usage) bool {
+	s := &r.repacker
+	if !r.maySort(ctx) {
+		return false
+	}
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		return false
+	}
+	if s.left.Hi == nil {
+		most := min(largestStripe*u.scale, float64(r.room()+r.Space.Replaced())/2*u.expansion)
+		for _, c := range s.edges.survey(inv, u.hiding) {
+			if c.live <= most && c.gain() >= max(leastGain, s.left.gain()) {
+				s.left = c
+			}
+		}
+	}
+	if s.left.Hi == nil || !r.repackLeft(ctx, inv) {
+		s.credit = min(s.credit, -mostCredit*u.scale) // listing all tables is too costly to repeat after each flush
+		return false
+	}
+	freed := max(s.left.own, 0) / u.expansion
+	r.Reclaimed.Add(freed)
+	s.freed += freed
+	s.left, s.repacked, s.ended = stripe{}, true, r.usageOf(r.DB.Metrics()).flushed
+	return true
+}
+
+// repackLeft sorts sweeper.left in steps, and reports whether it has reached the end. Each step subtracts its share of the live
+// values from the credit and from the stripe, whose own bytes are thus only the garbage in the end.
+func (r *Reclaimer) repackLeft(ctx context.Context, inv *lsm.Inventory) bool {
+	s := &r.repacker
+	s.credit = max(s.credit, 0)
+	for tables := lastLevelIn(inv, s.left.Range); !bytes.Equal(s.left.Lo, s.left.Hi); {
+		n := min(len(tables), 1)
+		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.FlushBytes()) {
+			n++
+		}
+		step, copied := s.left.Range, s.left.live
+		if n < len(tables) {
+			step.Hi = tables[n].Lo
+			copied *= float64(sizeOf(tables[:n])) / float64(max(sizeOf(tables), 1))
+		}
+		if err := r.sortStep(ctx, step); err != nil {
+			if !errors.Is(err, errSortLater) && !errors.Is(err, errBusy) {
+				s.left = stripe{}
+			}
+			return false
+		}
+		s.credit -= copied
+		s.left.live -= copied
+		s.left.own -= copied
+		s.left.Lo, tables = step.Hi, tables[n:]
+	}
+	return true
+}
+
+// sortStep is sortValues, during which new files end at the bounds of the range. A table that crossed them on its way down would make
+// the step copy the values of its neighbours too.
+func (r *Reclaimer) sortStep(ctx context.Context, keys lsm.Range) error {
+	r.repacker.step.Store(&edges{keys.Lo, keys.Hi})
+	defer r.repacker.step.Store(nil)
+	return r.sortValues(ctx, keys)
+}
+
+// sortValues compacts a range and copies its values in key order. It returns errSortLater if that is not safe now.
+func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
+	if !r.maySort(ctx) {
+		return errSortLater
+	}
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		return err
+	}
+	// Pebble includes the end of a range, and would compact the table that begins there too.
+	var asked lsm.Range
+	for i := range inv.Tables {
+		if t := &inv.Tables[i]; keys.Contains(t.Range) || t.LastLevel && t.Overlaps(keys) {
+			asked = asked.Hull(t.Range)
+		}
+	}
+	if asked.Hi == nil {
+		return errUnsortable
+	}
+	inputs, bottom := inputsOf(inv, asked)
+	if r.Damage.TableIn(inv, bottom) != "" {
+		return errUnsortable
+	}
+	size := sizeOf(inputs)
+	if r.checkReaders(size, size) != nil || r.Space.Check(freespace.Deferrable, 2*size) != nil { // half is left to new writes
+		return errSortLater
+	}
+	r.deferrable.Add(1)
+	defer r.deferrable.Add(-1)
+	r.Rewrites.setSorted(bottom.Hull(keys))
+	defer r.Rewrites.setSorted(lsm.Range{})
+	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs || r.isSmallTable(t) })
+	r.noteCompacted(asked)
+	if err != nil && ctx.Err() == nil {
+		r.lines.Log(r.Events, slog.LevelWarn, "cannot copy values into key order", err)
+	}
+	return err
+}
+
+// stripe has what a sweep would copy and delete, in uncompressed bytes of values.
+type stripe struct {
+	lsm.Range
+	live float64
+	own  float64 // the blob files to which no other stripe refers
+	rest float64 // the tables themselves, which a sweep copies too
+}
+
+func (s stripe) gain() float64 { return (s.own - s.live) / max(s.live+s.rest, 1) }
+
+// survey measures all stripes. See usage for hiding.
+func (e edges) survey(inv *lsm.Inventory, hiding float64) []stripe {
+	all := make([]stripe, len(e)+1)
+	for i := range all {
+		all[i].Range = e.keysOf(i)
+	}
+	owners := make(map[uint64]*stripe, len(inv.Blobs)) // nil for a file that may cross an edge
+	for i := range inv.Tables {
+		t := &inv.Tables[i]
+		if !layout.IsDataKey(t.Lo) {
+			continue
+		}
+		s, weight := &all[e.stripeOf(t.Lo)], 1-hiding
+		if t.LastLevel {
+			weight = 1
+		}
+		s.rest += float64(t.Bytes)
+		inside := s.Contains(t.Range)
+		for id, size := range t.References {
+			s.live += weight * float64(size)
+			if owner, seen := owners[id]; inside && (!seen || owner == s) {
+				owners[id] = s
+			} else {
+				owners[id] = nil
+			}
+		}
+	}
+	for _, b := range inv.Blobs {
+		if s := owners[b.ID]; s != nil {
+			s.own += float64(b.Values)
+		}
+	}
+	return all
+}
+
+func allData() lsm.Range { return lsm.Range{Lo: []byte{layout.DataStart}, Hi: []byte{layout.DataEnd}} }
+
+func lastLevelIn(inv *lsm.Inventory, keys lsm.Range) []lsm.Table {
+	return slices.DeleteFunc(slices.Clone(inv.Tables), func(t lsm.Table) bool { return !t.LastLevel || !t.Overlaps(keys) })
+}
+
+// sizeOf returns the disk space of tables and their values.
+func sizeOf(tables []lsm.Table) (sum uint64) {
+	for i := range tables {
+		sum += tables[i].Bytes + tables[i].ValueBytes
+	}
+	return sum
+}
