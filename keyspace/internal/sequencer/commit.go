@@ -15,7 +15,7 @@ import (
 
 // A group that has been evaluated takes these steps:
 //
-//	Propose: The sequencer adds the sweep, sends the batch, and goes on as if that had succeeded.
+//	Propose: The sequencer adds the purge, sends the batch, and goes on as if that had succeeded.
 //	Land:    It takes the outcomes in the order of the groups. Only then do clients, watches and the timers of leases see a group.
 //
 // Each batch is conditional on the head that the previous one writes (K1). So if one fails, all later ones fail too. The sequencer then
@@ -66,11 +66,16 @@ func (s *sequencer) nextOverlap() time.Duration {
 
 // awaitFlight waits until the first group in flight has an outcome, or another may follow.
 func (s *sequencer) awaitFlight() {
+	// Outside this wait, every new request wakes the sequencer.
 	defer s.setWakeAt(0)
+
+	// Until another group may follow, the sequencer can do nothing with a new request, so no length of the queue wakes it. A queue that
+	// reaches overlapBytes still does. This call discards a pending wake-up, so it must come before nextOverlap looks at the queue.
 	s.setWakeAt(math.MaxInt)
 	wait := s.nextOverlap() - s.now()
 	if wait <= 0 {
-		if !s.setWakeAt(1) {
+		// Another group may follow now, and needs only one request. Return if there is one, or else let the first one end the wait.
+		if isEmpty := s.setWakeAt(1); !isEmpty {
 			return
 		}
 		wait = commitTimeout
@@ -109,7 +114,7 @@ func (s *sequencer) propose(g *group) error {
 	} else {
 		g.prepare()
 	}
-	if errors.Is(g.err, tail.ErrStalled) { // the log is still open, so the request will be parked
+	if errors.Is(g.err, tail.ErrStalled) { // the log is still open, so the request will be set aside
 		g.requeue()
 		return nil
 	}
@@ -132,7 +137,7 @@ func (s *sequencer) propose(g *group) error {
 	return s.land()
 }
 
-// prepare adds the sweep to a group, and builds its batch unless it changes nothing.
+// prepare adds the purge to a group, and builds its batch unless it changes nothing.
 func (g *group) prepare() {
 	s := g.s
 	b := s.newBatch()
