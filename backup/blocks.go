@@ -32,7 +32,7 @@ const (
 type Row struct {
 	Key, Value []byte
 	Version    uint64 // 0 only inside a diff: the row was deleted
-	Expiry     uint64 // a version stamp; 0: none
+	Expiry     uint64 // a timestamp; 0: none
 }
 
 func (r Row) totals() Totals { return Totals{1, int64(len(r.Key) + len(r.Value)), r.Version} }

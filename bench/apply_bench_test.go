@@ -50,7 +50,7 @@ func BenchmarkApply(b *testing.B) {
 					batch.Close()
 				}
 				if responses != n*writes {
-					b.Fatalf("%d answers for %d writes", responses, n*writes)
+					b.Fatalf("%d responses for %d writes", responses, n*writes)
 				}
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(n*writes), "ns/write")
 			})

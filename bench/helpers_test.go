@@ -36,7 +36,7 @@ func sumOf(f *dto.MetricFamily) Sum {
 	return s
 }
 
-// ownCPU is the processor time of this process.
+// ownCPU is the CPU time of this process.
 func ownCPU() time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

@@ -105,10 +105,10 @@ func startTrio(b *testing.B, shards int) *trio {
 	return t
 }
 
-// responseChan is one client's place for the answer to its request.
+// responseChan is one client's place for the response to its request.
 type responseChan chan wire.Response
 
-func (a responseChan) Complete(_ uint64, response wire.Response) { a <- response }
+func (c responseChan) Complete(_ uint64, resp wire.Response) { c <- resp }
 
 // put writes one record and waits until it is durable on a quorum and applied.
 func (t *trio) put(r *rand.Rand, buf, value []byte, done responseChan) ([]byte, error) {

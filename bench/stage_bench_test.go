@@ -32,7 +32,7 @@ import (
 type lone struct {
 	*shard.Store
 	shards int
-	open   int // requests without an answer
+	open   int // requests without a response
 	failed wire.Response
 }
 
@@ -77,7 +77,7 @@ func newLone(b *testing.B, shards int) *lone {
 	}
 	for deadline := time.Now().Add(time.Minute); led < shards; {
 		if !l.poll() {
-			runtime.Gosched() // a sync is under way
+			runtime.Gosched() // a sync is in flight
 		}
 		if time.Now().After(deadline) {
 			b.Fatalf("%d of %d shards are led", led, shards)
@@ -95,7 +95,7 @@ func (l *lone) drain(b *testing.B) {
 			if l.open == 0 {
 				break
 			}
-			time.Sleep(50 * time.Microsecond) // a sync is under way: spinning would be counted
+			time.Sleep(50 * time.Microsecond) // a sync is in flight: spinning would be counted
 		}
 	}
 	if l.failed.Code != 0 {
@@ -136,7 +136,7 @@ func BenchmarkIntake(b *testing.B) {
 	}
 }
 
-// BenchmarkStore takes a frame of writes through the whole of one store: intake, propose, pass, log, apply, answer.
+// BenchmarkStore takes a frame of writes through the whole of one store: intake, propose, pass, log, apply, respond.
 func BenchmarkStore(b *testing.B) {
 	for _, n := range []int{1, 16, 256} {
 		b.Run(fmt.Sprintf("writes=%d", n), func(b *testing.B) {
@@ -178,7 +178,7 @@ func BenchmarkRead(b *testing.B) {
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		if buf = l.Read(&ops[i%len(ops)], buf[:0]); len(buf) < benchValue {
-			b.Fatalf("an answer of %d bytes", len(buf))
+			b.Fatalf("a response of %d bytes", len(buf))
 		}
 	}
 }

@@ -236,7 +236,7 @@ func (db *DB) do(ctx context.Context, op wire.Op) (wire.Response, router.Trace, 
 	return db.router.DoTraced(ctx, op)
 }
 
-// resultError is an OpError for an answer that came, with what the caller has to take as a failure.
+// resultError is an OpError for a response that came, with what the caller has to take as a failure.
 func resultError(op string, key []byte, t router.Trace, err error) error {
 	return &OpError{Op: op, Key: bytes.Clone(key), Shard: uint64(t.Shard), Node: uint64(t.Store), Attempts: t.Attempts,
 		Elapsed: t.Elapsed, Err: err}

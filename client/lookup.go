@@ -22,7 +22,7 @@ const (
 	// lookupHedge is how long a node may take over a look-up before the next one is asked beside it; it doubles with each,
 	// so that a cluster without a meta leader is not asked node by node at once.
 	lookupHedge = 50 * time.Millisecond
-	// lookupAvoid is how long a node comes last that left a look-up without an answer.
+	// lookupAvoid is how long a node comes last that left a look-up without a response.
 	lookupAvoid = 5 * time.Second
 )
 

@@ -95,7 +95,7 @@ func (n *nodes) redial(addr string, old *rpc.Conn) (*rpc.Conn, error) {
 		delete(n.mu.conns, addr)
 	}
 	n.mu.Unlock()
-	_ = old.Close() // at most a look-up is under way on it, which asks the next node then
+	_ = old.Close() // at most a look-up is in flight on it, which asks the next node then
 	return n.conn(addr)
 }
 
@@ -202,7 +202,7 @@ func (n *nodes) openEither(ctx context.Context, to base.StoreID, addr, seed stri
 	return n.openAt(ctx, to, seed)
 }
 
-// whereTimeout bounds the question where a node is: operations for it wait meanwhile, and may have to go elsewhere.
+// whereTimeout bounds the request where a node is: operations for it wait meanwhile, and may have to go elsewhere.
 const whereTimeout = 200 * time.Millisecond
 
 // addr returns the last known address of a node, or "".

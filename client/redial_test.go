@@ -17,7 +17,7 @@ import (
 )
 
 // The first stream that is opened to a node after its return opens, however often that has failed before: what gRPC
-// remembers of its last try is not an answer.
+// remembers of its last try is not a response.
 func TestTheFirstStreamToANodeThatIsBackOpens(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		network := memnet.New(1)
@@ -40,7 +40,7 @@ func TestTheFirstStreamToANodeThatIsBackOpens(t *testing.T) {
 				t.Fatal("a stream to nobody")
 			}
 			if _, err := n.Lookup(t.Context(), base.UserStart(), false); err == nil {
-				t.Fatal("an answer of nobody")
+				t.Fatal("a response of nobody")
 			}
 		}
 		lis, err := host.Listen(addr)

@@ -266,7 +266,7 @@ const (
 	viewPause = 50 * time.Millisecond
 )
 
-// callViews makes a call of ViewService at one node after the other, until one has a final answer or the time is over.
+// callViews makes a call of ViewService at one node after the other, until one has a final response or the time is over.
 func callViews[Q, R any](
 	ctx context.Context, db *DB, method func(viewClient, context.Context, *Q, ...grpc.CallOption) (*R, error), req *Q,
 ) (*R, error) {
@@ -328,7 +328,7 @@ func viewError(err error) (final bool, _ error) {
 	case codes.PermissionDenied, codes.Unauthenticated:
 		kind = ErrDenied
 	case codes.ResourceExhausted:
-		// The limits on a caller's rate and on the memory of answers name an outcome, and pass. Those on views do neither.
+		// The limits on a caller's rate and on the memory of responses name an outcome, and pass. Those on views do neither.
 		kind, final = ErrOverloaded, rpc.OutcomeIn(err) == ""
 	default:
 		final = false

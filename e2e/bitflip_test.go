@@ -91,7 +91,7 @@ func filesOf(t *testing.T, dir, suffix string, bytes int64) (paths []string) {
 	return paths
 }
 
-// startDamaged starts a node whose files were damaged, and waits until it serves or has ended. An answer alone says nothing: a
+// startDamaged starts a node whose files were damaged, and waits until it serves or has ended. A response alone says nothing: a
 // node answers before it has loaded its replicas, and may meet the damage then.
 func startDamaged(c *harness.Cluster, i int) (serves bool) {
 	c.Launch(i)
@@ -135,7 +135,7 @@ func heal(t *testing.T, c *harness.Cluster, l *workload.Registers, victim int, i
 			for _, r := range d.GetReplicas() {
 				switch {
 				case r.GetNodeId() != id:
-				case r.GetError() != "": // no answer says nothing about the replica
+				case r.GetError() != "": // no response says nothing about the replica
 					return errors.New(r.GetError())
 				case r.GetFaulted() != "":
 					t.Logf("s%d/%d: %s", s.GetShardId(), r.GetReplicaId(), r.GetFaulted())

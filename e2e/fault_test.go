@@ -64,7 +64,7 @@ func newCluster(t *testing.T) *harness.Cluster {
 	return c
 }
 
-// faultRound runs load, lets fault hurt the node with most leaders, waits until every shard takes writes again, mends
+// faultRound runs load, lets fault hurt the node with most leaders, waits until every shard takes writes again, heals
 // the node, and judges the history.
 func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, heal func(victim int)) roundResult {
 	t := c.T()

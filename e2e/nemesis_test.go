@@ -38,7 +38,7 @@ const (
 
 // nemesis hurts a cluster of five nodes and 64 shards in every way that the other tests try alone, one after the other and
 // under load, while the placement driver works. After each fault every shard takes writes within ten seconds, and
-// `shardctl health` tells the truth: it fails while something is wrong, and passes once that is mended. The nodes
+// `shardctl health` tells the truth: it fails while something is wrong, and passes once that is fixed. The nodes
 // begin with the last release. Once all are upgraded, transactions, counters, expiring rows and watches run beside the
 // plain load, and a continuous schedule archives all keys.
 type nemesis struct {
@@ -58,7 +58,7 @@ type nemesis struct {
 	worst    map[string]time.Duration // until every shard took writes after the end of the fault
 }
 
-// fault hurts the cluster and returns what mends it.
+// fault hurts the cluster and returns what heals it.
 type fault struct {
 	name string
 	hurt func(*nemesis) (heal func())
@@ -166,7 +166,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 		}
 		n.healthy("once all damage is known")
 	}
-	// The stores are checked against the descriptors, so no move or merge may be under way when the nodes stop.
+	// The stores are checked against the descriptors, so no move or merge may be in progress when the nodes stop.
 	n.c.Until("pause the driver", func(ctx context.Context) error {
 		_, err := n.c.Admin.SetBalance(ctx, &sharddv1.SetBalanceRequest{Pause: []string{"all"}})
 		return err
@@ -356,8 +356,8 @@ func (n *nemesis) damage() (heal func()) {
 	return func() { n.revive(v, id) }
 }
 
-// revive starts a node whose files are damaged. Should it refuse, it joins anew with an empty directory, and its old self is
-// struck out; else the driver replaces the replicas that have stopped.
+// revive starts a node whose files are damaged. Should it refuse, it joins from scratch with an empty directory, and its old self is
+// removed; else the driver replaces the replicas that have stopped.
 func (n *nemesis) revive(v int, id uint64) {
 	n.t.Helper()
 	if startDamaged(n.c, v) {
@@ -366,7 +366,7 @@ func (n *nemesis) revive(v int, id uint64) {
 	if code, _ := n.c.Nodes[v].Proc.Wait(0); code != 13 {
 		n.t.Errorf("the damaged node ended with %d, want 13:\n%s", code, harness.Tail(n.c.Nodes[v].LogPath, 10))
 	}
-	n.t.Logf("n%d joins anew: %s", id, harness.Tail(n.c.Nodes[v].LogPath, 1))
+	n.t.Logf("n%d joins again: %s", id, harness.Tail(n.c.Nodes[v].LogPath, 1))
 	n.c.Wipe(v)
 	n.c.Join(v)
 	n.c.Until("the damaged node is struck out", func(context.Context) error {
@@ -377,7 +377,7 @@ func (n *nemesis) revive(v int, id uint64) {
 	})
 }
 
-// readdress gives a node another address, as a container that is made anew has.
+// readdress gives a node another address, as a container that is recreated has.
 func (n *nemesis) readdress() (heal func()) {
 	v := n.victim()
 	n.stop(v)

@@ -196,7 +196,7 @@ func inPrefix(s *sharddv1.ShardInfo, prefix int) bool {
 }
 
 // disturb hurts the cluster while a job runs: it moves a leadership, cuts a link, kills a node, or does nothing. The
-// returned func mends what it broke.
+// returned func heals what it broke.
 func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l *workload.Registers, rnd *rand.Rand,
 	shard *sharddv1.ShardInfo) (heal func()) {
 	t := c.T()

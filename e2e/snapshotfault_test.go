@@ -209,7 +209,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	sent := c.sent() - before
 	phase("sent %.1f MiB of a shard of %d MiB over a link that was cut", sent/mib, size/mib)
 	if sent > 1.8*float64(size) {
-		t.Errorf("sent %.1f MiB of a shard of %d MiB: the stream began anew", sent/mib, size/mib)
+		t.Errorf("sent %.1f MiB of a shard of %d MiB: the stream began again", sent/mib, size/mib)
 	}
 
 	phase("source removed in mid-stream")

@@ -60,7 +60,7 @@ func (m *txnMetrics) byOutcome(counter string) map[string]int {
 func (m *txnMetrics) report() {
 	m.t.Helper()
 	attempts := m.byOutcome("shardd_txn_tries_total")
-	m.t.Logf("tries over several shards: %v; recoveries: %v", attempts, m.byOutcome("shardd_txn_recoveries_total"))
+	m.t.Logf("attempts over several shards: %v; recoveries: %v", attempts, m.byOutcome("shardd_txn_recoveries_total"))
 	if attempts["committed"] == 0 {
 		m.t.Error("no transaction has reached over several shards")
 	}

@@ -83,7 +83,7 @@ func TestARepackWaitsForViewsAndFreeSpace(t *testing.T) {
 		s.e.opts.FS.SetFree(FreeUnknown)
 		s.overwrite(s.rows / 4)
 		if s.copiedBytes() == 0 {
-			t.Error("nothing was swept afterwards")
+			t.Error("nothing was repacked afterwards")
 		}
 	})
 }

@@ -74,7 +74,7 @@ func TestTheAgeOfTheOldestSyncIsKnown(t *testing.T) {
 	e := mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
 	if age := e.SyncAge(); age != 0 {
-		t.Fatalf("an idle store has a sync of %s under way", age)
+		t.Fatalf("an idle store has a sync of %s in flight", age)
 	}
 	release := fs.HoldSyncs()
 	var done atomic.Int32
@@ -85,7 +85,7 @@ func TestTheAgeOfTheOldestSyncIsKnown(t *testing.T) {
 	}
 	first := e.SyncAge()
 	if first <= 0 {
-		t.Fatal("a sync under way has no age")
+		t.Fatal("a sync in flight has no age")
 	}
 	waitFor(t, "the sync grows older", func() bool { return e.SyncAge() > first })
 	release()

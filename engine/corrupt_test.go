@@ -286,7 +286,7 @@ func TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOth
 }
 
 // TestStatisticsOfADamagedTableAreNotLoadedInASpin: after a start, Pebble loads the statistics of all tables, and
-// begins anew at once when one cannot be read.
+// begins again at once when one cannot be read.
 func TestStatisticsOfADamagedTableAreNotLoadedInASpin(t *testing.T) {
 	fs := NewMemFS()
 	o := testOptions(t, fs)

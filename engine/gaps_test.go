@@ -10,7 +10,7 @@ import (
 )
 
 // While a write is stuck, on a disk that stands still or behind compactions, nothing is learned from a walk to the head:
-// walking again and again would only take processor time from what the write waits for.
+// walking again and again would only take CPU time from what the write waits for.
 func TestHeadsAreNotWalkedToAgainAndAgainWhileAWriteIsStuck(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")

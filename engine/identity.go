@@ -44,7 +44,7 @@ func (e *Engine) RecordMeta(d *base.Descriptor) error { return e.identity.Record
 // ChangeFences durably applies c. It fails with a *StaleRecoveryError if a later recovery is on record.
 func (e *Engine) ChangeFences(c FenceChange) error { return e.identity.ChangeFences(c) }
 
-// RaiseTally durably adds one to the store's write counter in the process run with the id life, and returns the counter.
+// RaiseTally durably adds one to the store's write counter in the process run with the id incarnation, and returns the counter.
 func (e *Engine) RaiseTally(incarnation uint64) (t Tally, err error) {
 	return e.identity.RaiseTally(incarnation)
 }

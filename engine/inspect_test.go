@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
-// inspected fills a store with one replica in each state of life and closes it.
+// inspected fills a store with one replica in each phase and closes it.
 func inspected(t *testing.T, o Options) {
 	t.Helper()
 	e := mustOpen(t, o)

@@ -22,7 +22,7 @@ import (
 const largeScale = 16
 
 // BenchmarkLargeStore loads rows in random order, runs YCSB A on them, and reads them, with the options of Pebble as they are
-// and with one choice changed at a time. It reports processor time, compactions included, and the bytes that compactions
+// and with one choice changed at a time. It reports CPU time, compactions included, and the bytes that compactions
 // wrote for each byte put. Run it with -benchtime 1x.
 func BenchmarkLargeStore(b *testing.B) {
 	depth := func(n int) func(*pebble.Options) {

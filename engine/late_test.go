@@ -9,7 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
-// applyOne commits what an apply of one entry writes. The row's version, the stamp and the session's sequence all equal index.
+// applyOne commits what an apply of one entry writes. The row's version, the timestamp and the session's sequence all equal index.
 func applyOne(t testing.TB, e *Engine, d *base.Descriptor, index uint64) {
 	t.Helper()
 	commit(t, e, false, func(b *Batch) {

@@ -66,7 +66,7 @@ func sameEntries(a, b []raftpb.Entry) error {
 	return nil
 }
 
-// compareLogs checks every answer of the log against raft's own storage.
+// compareLogs checks every response of the log against raft's own storage.
 func compareLogs(t *testing.T, l *Log, want *raft.MemoryStorage, pick func(n uint64) uint64) {
 	t.Helper()
 	wf, _ := want.FirstIndex()
@@ -390,7 +390,7 @@ func TestManyWorkersShareTheCache(t *testing.T) {
 	}
 }
 
-// A short log that is opened knows its bytes as the life before did, not by an estimate.
+// A short log that is opened knows its bytes as the previous incarnation did, not by an estimate.
 func TestTheBytesOfAShortLogAreCountedWhenItIsOpened(t *testing.T) {
 	for _, n := range []int{1, raftlog.CountedEntries, raftlog.CountedEntries + 1} {
 		fs := NewMemFS()

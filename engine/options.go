@@ -230,7 +230,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 
 		// One compaction at rest, more only in debt, never all cores: compactions compete with the workers.
 		CompactionConcurrencyRange: func() (int, int) { return 1, o.MaxCompactions },
-		// Deleting many tables at once stalls some SSDs. But a sweep frees hundreds of MiB at a time, and Pebble does not
+		// Deleting many tables at once stalls some SSDs. But a repack frees hundreds of MiB at a time, and Pebble does not
 		// hurry for blob files that pile up.
 		TargetByteDeletionRate: wal.DeletionRate,
 		// Range tombstones of truncated logs and dropped shards hold their space until they are flushed.

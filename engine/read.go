@@ -59,7 +59,7 @@ func (e *Engine) NewIter(lo, hi []byte, reverse bool) (*Iter, error) {
 	return e.reader.NewIter(lo, hi, reverse)
 }
 
-// NewPage is NewIter with a bound on its work. When the work is used up, Valid is false, Err is nil, and Cut returns the position.
+// NewPage is NewIter with a bound on its work. When the work is used up, Valid is false, Err is nil, and StoppedAt returns the position.
 func (e *Engine) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
 	return e.reader.NewPage(lo, hi, reverse, w)
 }

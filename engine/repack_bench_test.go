@@ -31,7 +31,7 @@ var (
 //
 //	after restart                     1     2     3     4     5     6
 //	most space, of the loaded size    1.49  1.73  1.83  1.52  1.51  1.46
-//	bytes swept per byte put          0.00  0.00  4.43  1.82  1.95  2.03
+//	bytes repacked per byte put          0.00  0.00  4.43  1.82  1.95  2.03
 func BenchmarkRepackedStore(b *testing.B) {
 	const valueBytes, bound = 1000, 2.0
 	shrink, disk := *repackedShrink, &peakFS{FS: unsyncedFS{vfs.NewMem()}, sizes: map[string]int64{}}

@@ -136,7 +136,7 @@ func TestADamagedTableOfLogsStopsTheReplicasThatWereInItAndNoOthers(t *testing.T
 			}
 			e = mustOpen(t, o)
 			check(e)
-			// Removed and made anew, it is like any other.
+			// Removed and created again, it is like any other.
 			states, _ := e.LoadReplicas()
 			for _, st := range states {
 				if st.Damage != "" {

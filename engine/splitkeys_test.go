@@ -60,7 +60,7 @@ type failer interface {
 	Fatalf(format string, args ...any)
 }
 
-// checkDivision checks what must hold of every answer.
+// checkDivision checks what must hold of every response.
 func checkDivision(t failer, d Division, rows []row, lo, hi []byte, groups []KeyGroup) {
 	t.Helper()
 	if len(d.Keys) == 0 || len(d.Bytes) != len(d.Keys)+1 {

@@ -28,7 +28,7 @@ func TestATallyKnowsWhatOthersRemember(t *testing.T) {
 		{"the last word", own, told(50, 9), true},
 		{"an earlier life", own, told(20, 7), true},
 		{"more than this life has", own, told(51, 9), false},
-		// The copy ends within life 8, and has grown past the original since.
+		// The copy ends within incarnation 8, and has grown past the original since.
 		{"an earlier life that went on elsewhere", own, told(31, 8), false},
 		{"a life that is not here, below the count", own, told(40, 6), false},
 		{"a store without a tally", &Tally{}, told(1, 7), false},
@@ -91,6 +91,6 @@ func TestTalliesOutliveTheProcess(t *testing.T) {
 		raise(1000+incarnation, 4+incarnation)
 	}
 	if id, _ = e.Ident(); len(id.TallyOf(1).Incarnations) != layout.MaxIncarnations || id.TallyOf(1).Incarnations[0].ID != 1000+100-layout.MaxIncarnations {
-		t.Errorf("%d lives from %v", len(id.TallyOf(1).Incarnations), id.TallyOf(1).Incarnations[0])
+		t.Errorf("%d incarnations from %v", len(id.TallyOf(1).Incarnations), id.TallyOf(1).Incarnations[0])
 	}
 }

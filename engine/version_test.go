@@ -94,7 +94,7 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 		t.Fatal("the version is forgotten after a restart")
 	}
 	if err := e.RaiseVersion(clusterversion.Latest + 1); !errors.Is(err, base.ErrNewer) || g.Active() != clusterversion.Latest {
-		t.Fatalf("raised to a version that the binary does not speak: %v", err)
+		t.Fatalf("raised to a version that the binary does not support: %v", err)
 	}
 }
 

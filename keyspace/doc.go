@@ -15,7 +15,7 @@
 //
 //	rows      the keys and values of the rows, and access to them
 //	budget    the memory of requests and responses, and caches
-//	spill     temporary files for responses and sorts that do not fit in memory
+//	spool     temporary files for responses and sorts that do not fit in memory
 //	users     etcd's rules for users, roles, passwords and tokens
 //	catalog   finding a keyspace, and its state
 //	manage    create, delete, check, activate, repair, replace and import; package node builds it beside the Service

@@ -29,7 +29,7 @@ const testKeyspace = testkeyspace.Name
 // allKeys is the key and the end of the range of all keys.
 var allKeys = []byte{0}
 
-// compact compacts the keyspace, and waits for the sweep.
+// compact compacts the keyspace, and waits for the purge.
 func compact(f *testkeyspace.Fixture, revision int64) {
 	f.T.Helper()
 	_, err := f.Service.Compact(f.Ctx, testKeyspace, &etcdpb.CompactionRequest{Revision: revision, Physical: true})

@@ -28,7 +28,7 @@ import (
 // share memory with the caches, so the caller must modify neither.
 
 // withScanOwner returns the context for a client's range reads, which use their owner's share of the CPU. The sequencer, the leases
-// and the sweep read in other contexts, and so never wait for clients.
+// and the purge read in other contexts, and so never wait for clients.
 func withScanOwner(ctx context.Context, name string) context.Context {
 	if scanqueue.AsksLowPriority(ctx) {
 		ctx = router.WithLowPriority(ctx)
@@ -145,7 +145,7 @@ func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.Delete
 	return reads.OnlyDeletion(txn), nil
 }
 
-// purgePoll is how often a physical compaction looks whether the sweep has ended.
+// purgePoll is how often a physical compaction looks whether the purge has ended.
 const purgePoll = 20 * time.Millisecond
 
 // Compact discards the history below a revision. A physical compaction returns once the rows are deleted.

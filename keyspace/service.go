@@ -113,7 +113,7 @@ type Service struct {
 	}
 }
 
-// New returns a Service. It serves requests at once, but expires leases and sweeps only while Run runs.
+// New returns a Service. It serves requests at once, but expires leases and purges only while Run runs.
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes, cfg.WatchBytes), watchers: watch.NewLimit(cfg.MaxWatchers),

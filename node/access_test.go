@@ -142,7 +142,7 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 }
 
 // An empty Behind says that the document is in force everywhere. A new leader of the meta shard has no reports to tell that by, and
-// it gets the calls again whose answer was lost with the old one.
+// it gets the calls again whose response was lost with the old one.
 //
 // This test runs on the real clock, because it holds a mutex of the node, and waiting for a mutex stops virtual time.
 func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {

@@ -290,7 +290,7 @@ type keysTest struct {
 	n      int
 }
 
-// hides fails the test if an answer has a secret.
+// hides fails the test if a response has a secret.
 func (k *keysTest) hides(what string, at *visitor, response string) {
 	k.Helper()
 	if strings.Contains(response, secret) {

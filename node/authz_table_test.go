@@ -40,7 +40,7 @@ import (
 	"github.com/shardd/shardd/node/internal/port/httpapi"
 )
 
-// whoMay is the expected answer of every route to every kind of caller, written by hand: the product's own table is what it
+// whoMay is the expected outcome of every route to every kind of caller, written by hand: the product's own table is what it
 // checks.
 const whoMay = "testdata/who-may.txt"
 
@@ -84,7 +84,7 @@ func (v *visitor) with(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+v.token)
 }
 
-// asked has the requests that say something; the others are empty, which is harmless to whoever is let in: it is a question,
+// asked has the requests that say something; the others are empty, which is harmless to whoever is let in: it is a read,
 // or invalid.
 var asked = map[string]proto.Message{
 	pb.KVService_Get_FullMethodName:               &pb.GetRequest{Key: []byte("own/k")},
@@ -127,7 +127,7 @@ func cutOff(response string) bool {
 	return strings.Contains(response, "broken pipe") || strings.Contains(response, "connection reset") || strings.Contains(response, "EOF")
 }
 
-// untilTold repeats a question that was cut off.
+// untilTold repeats a request that was cut off.
 func untilTold(ctx context.Context, ask func() string) string {
 	for {
 		if response := ask(); !cutOff(response) || ctx.Err() != nil {
@@ -450,7 +450,7 @@ func keysOf[V any](m map[string]V) func(func(string) bool) {
 	}
 }
 
-// readWhoMay reads the table: lines of a route and an answer to each caller. Routes of a service follow its name.
+// readWhoMay reads the table: lines of a route and an outcome to each caller. Routes of a service follow its name.
 func readWhoMay(t *testing.T, all []*visitor) map[string][]string {
 	t.Helper()
 	text, err := os.ReadFile(whoMay)

@@ -174,7 +174,7 @@ func killAt(t *testing.T, point string, keep int, arm func([]*proc) []*proc) {
 	defer wg.Wait()
 	defer cancel()
 	wg.Go(func() {
-		// The answer may die with the founder; whoever asks, asks again.
+		// The response may die with the founder; whoever asks, asks again.
 		ps[1].admin().Init(ctx, &pb.InitRequest{Nodes: addrs(ps), Splits: splitKeys(5)})
 	})
 	select {

@@ -50,11 +50,11 @@ func testAClientMayAnswerAPingLate(t *testing.T) {
 		_, err = nextPing()
 	}
 	if err != nil {
-		t.Fatalf("after a late answer: %v", err)
+		t.Fatalf("after a late response: %v", err)
 	}
 	asked := time.Now()
 	if _, err := nextPing(); err == nil || time.Since(asked) > 30*time.Second {
-		t.Errorf("without an answer: %v after %s", err, time.Since(asked))
+		t.Errorf("without a response: %v after %s", err, time.Since(asked))
 	}
 }
 

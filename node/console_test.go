@@ -35,7 +35,7 @@ func (v *visitor) askConsole(ctx context.Context, path, body string) (*http.Resp
 	return v.web.Do(req)
 }
 
-// consoleSays asks until the answer has a status and a text, and returns it.
+// consoleSays asks until the response has a status and a text, and returns it.
 func (v *visitor) consoleSays(path, body string, code int, want string) (text string) {
 	v.t.Helper()
 	eventually(v.t, path+" says "+want, func(ctx context.Context) error {
@@ -115,7 +115,7 @@ tokenKeys: [{name: k, key: %q}]
 	}
 	ada.consoleSays("session", "", 200, `"admin":true,"name":"ada"`)
 
-	// The streams of the admins keep their answers in the cache while shop asks.
+	// The streams of the admins keep their responses in the cache while shop asks.
 	opsSees, adaSees, shopSees := ops.watchConsole("shards,nodes,heat"), ada.watchConsole("shards"), shop.watchConsole("shards,jobs")
 	opsSees("k002")
 	adaSees("k002")

@@ -37,7 +37,7 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 	dragging := &draggingClock{Clock: clock.Process()}
 	p, d := oneNodeWith(t, func(c *Config) { c.Clock = dragging })
 	c := openOps(t, p, rpc.ClassClient)
-	// One row alone fills what a stream may hold of answers, and another is absent.
+	// One row alone fills what a stream may hold of responses, and another is absent.
 	const rows = 40
 	valueOf := func(i uint64) string { return fmt.Sprint(i) + string(make([]byte, i%20/19*(300<<10))) }
 	var gets []wire.Op
@@ -72,7 +72,7 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 
 	dragging.slow.Store(true)
 	until("all Gets run beside the stream", func() bool { return read(gets) == rows })
-	// Large answers count as pages for as long as their client does not read them, and no longer.
+	// Large responses count as pages for as long as their client does not read them, and no longer.
 	deaf := openOps(t, p, rpc.ClassClient)
 	for i := range uint64(400) {
 		deaf.send(op(d, wire.OpGet, i, "k19", ""))

@@ -182,7 +182,7 @@ func testANewMetaLeaderWaitsForReportsBeforeItJudges(t *testing.T) {
 		}
 		for _, n := range st.Nodes {
 			if n.Alive != (n.NodeId != id) {
-				t.Errorf("the first answer says n%d alive: %t", n.NodeId, n.Alive)
+				t.Errorf("the first response says n%d alive: %t", n.NodeId, n.Alive)
 			}
 		}
 		_, err = ps[0].admin().RemoveNode(ctx, &pb.RemoveNodeRequest{NodeId: id, Dead: true})
@@ -511,7 +511,7 @@ func testNodeIDsNeverRepeatAcrossMetaLeaders(t *testing.T) {
 	t.Logf("%d joins, meta shard in term %d", joined, st.Term)
 }
 
-// unread is the answer to a client that does not read.
+// unread is the response to a client that does not read.
 type unread struct {
 	http.ResponseWriter
 	begun func()
@@ -573,7 +573,7 @@ func TestAResponseThatNobodyReadsEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := <-ended; err == nil {
-		t.Fatal("the answer never ended")
+		t.Fatal("the response never ended")
 	}
 }
 

@@ -219,7 +219,7 @@ func TestHealthAndMetricsShowAFullKeyspace(t *testing.T) {
 			}
 		}
 		setQuota(90)
-		time.Sleep(time.Second) // the keyspace compacts and sweeps its history, in three groups
+		time.Sleep(time.Second) // the keyspace compacts and purges its history, in three groups
 		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("b")}); !errors.Is(err, etcdpb.ErrNoSpace) {
 			t.Errorf("a put at the quota: %v", err)
 		}

@@ -106,7 +106,7 @@ func TestK4AReadThatThePurgeOvertakesFailsAsCompacted(t *testing.T) {
 func TestAPhysicalCompactionThatHasHappenedGetsNoDefiniteError(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
-		// With long keys, the sweep takes several batches and pauses between them.
+		// With long keys, the purge takes several batches and pauses between them.
 		others[0].putMany(300, func(i int) string { return fmt.Sprint(i, strings.Repeat("k", 3000)) }, "", 0)
 		last := others[0].mustPut("k", "", 0)
 		time.AfterFunc(10*time.Millisecond, func() {

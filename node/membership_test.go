@@ -330,7 +330,7 @@ func testWipedNodeComesBackAsANewStore(t *testing.T) {
 	// What is asked of the store that is no more is not answered by the one at its address.
 	_, err := ps[0].member().shards.Replica(testContext(t), old, 2)
 	if status.Code(err) != codes.Unavailable {
-		t.Errorf("a question to %s: %v", old, err)
+		t.Errorf("a request to %s: %v", old, err)
 	}
 	for _, id := range allShards(shards) {
 		ps[0].replace(id, old, victim.store())
@@ -393,7 +393,7 @@ func testARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 	}
 }
 
-// TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt: with two of three nodes down neither may be struck out, since a shard
+// TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt: with two of three nodes down neither may be removed, since a shard
 // has no quorum without it; a recovery is for that.
 func TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
 	if testing.Short() {

@@ -334,7 +334,7 @@ func testAFrozenShardIsThawedOnRequest(t *testing.T) {
 	}
 }
 
-// Releases that kept no record of how long a shard has ended where it does leave the question to the stores of the frozen
+// Releases that kept no record of how long a shard has ended where it does leave the decision to the stores of the frozen
 // shard: each must still have its replica.
 func TestAMergeWithoutARecordIsResolvedByTheReplicasLeft(t *testing.T) {
 	inVirtualTime(t, testAMergeWithoutARecordIsResolvedByTheReplicasLeft)

@@ -243,7 +243,7 @@ func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 	if refused != 2 {
 		t.Errorf("%d refused, want 2", refused)
 	}
-	for i := range 3 { // what has its answer is free again; what breaks off too
+	for i := range 3 { // what has its response is free again; what breaks off too
 		c.send(ops[:8]...)
 		if i == 1 {
 			c.stop()

@@ -130,7 +130,7 @@ func testOneNodeOfThreeGoesOnAlone(t *testing.T) {
 	for _, s := range plan.Shards {
 		history, err := p.admin().ShardLog(testContext(t), &pb.ShardLogRequest{ShardId: s.ShardId})
 		if err != nil || !slices.ContainsFunc(history.Events, func(e *pb.ShardEvent) bool { return e.Kind == "recovered" }) {
-			t.Errorf("the life of s%d does not tell: %v %v", s.ShardId, history, err)
+			t.Errorf("the history of s%d does not tell: %v %v", s.ShardId, history, err)
 		}
 	}
 	p.awaitEvent(fmt.Sprintf("Recovered from the loss of n%d, n%d", failed[0], failed[1]))
@@ -232,7 +232,7 @@ func testLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 		}
 	}
 	if again != 2 || kept < 2 {
-		t.Fatalf("%d anew, %d kept: %v", again, kept, plan.Shards)
+		t.Fatalf("%d restarted, %d kept: %v", again, kept, plan.Shards)
 	}
 	begin(t, other, failed, planned(t, other, failed)) // any node can be asked
 	recovered(t, p)
@@ -298,7 +298,7 @@ func TestARecoveryGoesOnAfterACrash(t *testing.T) {
 			}
 			ctx, cancel := context.WithCancel(testContext(t))
 			var wg sync.WaitGroup
-			wg.Go(func() { // the answer may die with the node
+			wg.Go(func() { // the response may die with the node
 				_, _ = survivors[0].admin().RecoverQuorum(ctx, &pb.RecoverQuorumRequest{
 					Action: "start", FailedNodes: failed, PlanToken: plan.PlanToken,
 				})

@@ -211,7 +211,7 @@ func TestARequestIDLastsTenMinutesWhateverTheClockSaysAndThenGoesAway(t *testing
 			}
 			return view.Applied().Atomic.Rotations, hasRecords
 		}
-		// The last request before a rotation has the shortest life.
+		// The last request before a rotation has the shortest lifetime.
 		var last *pb.BatchRequest
 		var sent time.Time
 		var number int64

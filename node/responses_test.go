@@ -68,7 +68,7 @@ func testResponsesAreBoundedInSum(t *testing.T) {
 	wg.Wait()
 	close(stop)
 	if most := <-seen; most > limit || most < 4<<20 {
-		t.Errorf("answers took up to %d bytes, the limit is %d", most, limit)
+		t.Errorf("responses took up to %d bytes, the limit is %d", most, limit)
 	}
 	eventually(t, "all room is given back", func(context.Context) error {
 		if n := p.n.requests.ResponseBytes(); n != 0 {
@@ -95,7 +95,7 @@ func testAResponseEndsWithItsConnection(t *testing.T) {
 	if err := get(testContext(t), cc); err != nil { // opens the connection
 		t.Fatal(err)
 	}
-	// No answer arrives from now on, so those that exceed the network's window stay with the server.
+	// No response arrives from now on, so those that exceed the network's window stay with the server.
 	cluster.Net.ChangeLink(p.Host, cluster.Clients, func(l *memnet.Link) { l.Cut = true })
 	for range 3 {
 		s, err := cc.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, pb.KVService_Get_FullMethodName)
@@ -108,7 +108,7 @@ func testAResponseEndsWithItsConnection(t *testing.T) {
 	}
 	time.Sleep(time.Second)
 	if p.n.requests.ResponseBytes() == 0 {
-		t.Fatal("the server holds no answer")
+		t.Fatal("the server holds no response")
 	}
 	cc.Close()
 	cluster.Net.Heal()

@@ -109,7 +109,7 @@ func oldDirectory(t *testing.T, ps []*proc) {
 	old, had := ps[2].Disk().CrashClone(100, 1), tallyOf(ps[2])
 	ps[2].start()
 	settled(t, ps[2], 2)
-	tallied(t, ps[0], ps[2], had) // a life of less than a second may pass without this one node hearing of it
+	tallied(t, ps[0], ps[2], had) // an incarnation of less than a second may pass without this one node hearing of it
 	if err := ps[2].term(); err != nil {
 		t.Fatal(err)
 	}

@@ -29,7 +29,7 @@ var ordinaryKeys = []string{
 	"A", "_a", "_etcd/", "_etcd/backup/20261227/config", "_etcd/backup/20261227/members", "_etcd/notes", "_etcd/zebra/1", "_z", "b",
 }
 
-// protectedRows is one kind of rows that the fence protects.
+// protectedRows is one kind of rows that the row guard protects.
 type protectedRows struct {
 	kind     string
 	keyspace string // as the audit log names it
@@ -89,7 +89,7 @@ func (p *proc) splitAsNode(ca *pkitest.CA, keys ...string) {
 	splitAt(p.t, []*proc{asNode}, []uint64{101, 102}[:len(keys)], keys...)
 }
 
-// reset writes the ordinary keys and one row of each protected kind, without passing the fence.
+// reset writes the ordinary keys and one row of each protected kind, without passing the row guard.
 func (c *guardedCluster) reset() {
 	keys := slices.Clone(ordinaryKeys)
 	for _, p := range c.protected {
@@ -120,7 +120,7 @@ func (c *guardedCluster) startArchive() {
 	})
 }
 
-// deleteRows deletes a prefix without passing the fence.
+// deleteRows deletes a prefix without passing the row guard.
 func (c *guardedCluster) deleteRows(prefix string) {
 	start := base.UserKey([]byte(prefix))
 	if _, err := c.member().router.DeleteRange(testContext(c.t), start, base.PrefixEnd(start)); err != nil {
@@ -128,7 +128,7 @@ func (c *guardedCluster) deleteRows(prefix string) {
 	}
 }
 
-// stored returns all rows below a prefix, without passing the fence.
+// stored returns all rows below a prefix, without passing the row guard.
 func (c *guardedCluster) stored(prefix string) map[string]string {
 	rows := map[string]string{}
 	for _, row := range c.rowsBelow([]byte(prefix)) {
@@ -326,7 +326,7 @@ func TestADeletionAcrossKeyspacesSeesTheEarlierStepsOfItsBatch(t *testing.T) {
 		if rows := c.stored("_etcd/be"); len(rows) != 1 || rows["_etcd/behind"] == "" {
 			t.Errorf("the batch has left %q", rows)
 		}
-		// This key would make the condition fail that the fence adds to a deletion from _etcd/.
+		// This key would make the condition fail that the row guard adds to a deletion from _etcd/.
 		if _, err := c.admin.kv().Put(testContext(t), &pb.PutRequest{Key: []byte("_etcd/\x00\x00anchor")}); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("a put of an anchor: %v", err)
 		}
@@ -361,7 +361,7 @@ func TestOnlyAnAdminCanMakeOwnKeysLookLikeAKeyspace(t *testing.T) {
 	})
 }
 
-// The node holds a large response in its memory budget, and the fence gets it in that form.
+// The node holds a large response in its memory budget, and the row guard gets it in that form.
 func TestALargePageOfAReadSnapshotPassesTheRowGuard(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startGuarded(t)
@@ -378,7 +378,7 @@ func TestALargePageOfAReadSnapshotPassesTheRowGuard(t *testing.T) {
 	})
 }
 
-// The second attempt finds other own keys than the first, so the fence rewrites it differently.
+// The second attempt finds other own keys than the first, so the row guard rewrites it differently.
 func TestARepeatedDeletionAcrossKeyspacesHasOneEffect(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startGuarded(t)

@@ -499,7 +499,7 @@ func (f *countingRowGuard) FilterPage(ctx context.Context, op *wire.Op, page wir
 	return f.RowGuard.FilterPage(ctx, op, page)
 }
 
-// scan reads the first two keys through the fence.
+// scan reads the first two keys through the row guard.
 func (f *countingRowGuard) scan(t *testing.T, p *proc, reverse bool) (keys []string) {
 	ctx := serve.WithRowGuard(testContext(t), f)
 	for row, err := range p.member().router.Scan(ctx, base.UserStart(), base.UserEnd(), router.ScanOptions{Limit: 2, Reverse: reverse}) {

@@ -63,7 +63,7 @@ func splitAt(t *testing.T, ps []*proc, ids []uint64, keys ...string) *pb.SplitSh
 	return out
 }
 
-// Clients with old routes go on without an error: the answers to them name both sides.
+// Clients with old routes go on without an error: the responses to them name both sides.
 func TestClientsDoNotNoticeASplit(t *testing.T) { inVirtualTime(t, testClientsDoNotNoticeASplit) }
 
 func testClientsDoNotNoticeASplit(t *testing.T) {
@@ -345,7 +345,7 @@ func testClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
 	}
 	m.applySplitLimits(nil, nil) // a meta leader that does not know yet
 	if got := put(1001); got != wire.OK {
-		t.Errorf("after an answer without limits: %s", got)
+		t.Errorf("after a response without limits: %s", got)
 	}
 	size = 0
 	m.applySplitLimits(&size, &requests)

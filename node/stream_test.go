@@ -68,7 +68,7 @@ func (c *opClient) next() (wire.Response, error) {
 	return resp, err
 }
 
-// responses collects n answers by request id; an id that is answered twice fails the test.
+// responses collects n responses by request id; an id that is answered twice fails the test.
 func (c *opClient) responses(n int) map[uint64]wire.Response {
 	c.t.Helper()
 	out := map[uint64]wire.Response{}

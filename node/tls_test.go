@@ -87,7 +87,7 @@ func testNodesHaveTheNumbersOfTheirCertificates(t *testing.T) {
 	}
 }
 
-// A node whose answer to the join was lost is not another one when it starts again.
+// A node whose response to the join was lost is not another one when it starts again.
 func TestANodeThatEndedWhileItJoinedKeepsItsNumber(t *testing.T) {
 	inVirtualTime(t, testANodeThatEndedWhileItJoinedKeepsItsNumber)
 }

@@ -128,7 +128,7 @@ func (d *Directory) RegisterNode(ctx context.Context, n Node) error {
 }
 
 // Join gives a new node an id and a record. The same nonce always gets the same id, so a node may repeat the call
-// until it gets an answer. The nonce has 8 to 64 random bytes.
+// until it gets a response. The nonce has 8 to 64 random bytes.
 //
 // ErrInvalid means that the node does not support the cluster's version. If the version rises at the same time, either the node
 // sees the new version here, or the writer of the version sees the node.

@@ -10,7 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// JobID names a job; ids are given out once in the life of a cluster.
+// JobID names a job; ids are given out once in the lifetime of a cluster.
 type JobID uint64
 
 // String returns the short form: j7.

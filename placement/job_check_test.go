@@ -241,7 +241,7 @@ func TestABlockedDrainSaysWhyAndFailsInTheEnd(t *testing.T) {
 	if a = NextDrain(j, w); !a.End || a.State != JobFailed || !strings.Contains(a.Reason, want) {
 		t.Errorf("%+v", a)
 	}
-	// A move that was undone leaves its shard resting, and the drain says why.
+	// A move that was undone leaves its shard cooling down, and the drain says why.
 	j, w = drainCase(4)
 	w.CoolingDown = map[base.ShardID]string{12: "the snapshot stalled"}
 	a = NextDrain(j, w)

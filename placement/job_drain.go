@@ -13,7 +13,7 @@ import (
 )
 
 // A drain first marks its node. The mark keeps leaderships away from the node and, in mode replicas, also new
-// replicas. The node reads the mark in the answer to its report, and transfers its leaderships. The drain then moves a
+// replicas. The node reads the mark in the response to its report, and transfers its leaderships. The drain then moves a
 // few replicas at a time. Each move has the steps of a move job, and is kept in the record of the drain. The record
 // holds the target before the move begins, so that another node can continue it.
 

@@ -155,7 +155,7 @@ func (d *Directory) PutJob(ctx context.Context, j *Job) error {
 			return nil, d.alreadyEnded(ctx, j.ID, value)
 		}
 		if bytes.Equal(v, value) {
-			return nil, nil // an earlier attempt has succeeded, and its answer was lost
+			return nil, nil // an earlier attempt has succeeded, and its response was lost
 		}
 		old, err := decodeJob(v)
 		if err != nil {

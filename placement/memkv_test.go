@@ -13,7 +13,7 @@ import (
 
 var errUnknown = errors.New("outcome unknown")
 
-// memKV is a key-value store in memory with versions. If chaos is set, it loses some writes and some answers to
+// memKV is a key-value store in memory with versions. If chaos is set, it loses some writes and some responses to
 // writes.
 type memKV struct {
 	mu      sync.Mutex

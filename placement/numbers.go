@@ -73,7 +73,7 @@ func (d *Directory) claim(ctx context.Context, n *Node) ([]wire.Sub, error) {
 	}
 	steps := []wire.Sub{checkVersion(NodeKey(n.ID), oldVer)}
 	if oldVer != 0 {
-		// It may be the same node: one that has ended between the answer and its first report. Nobody else has its address.
+		// It may be the same node: one that has ended between the response and its first report. Nobody else has its address.
 		_, marked, err := d.kv.Get(ctx, commissionKey(n.ID))
 		if err != nil {
 			return nil, err

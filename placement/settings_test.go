@@ -107,7 +107,7 @@ func FuzzRecordsOfTheDriverDecodeToWhatEncodesTheSame(f *testing.F) {
 		}
 		if got, err := decodeHistory(b); err == nil {
 			if again, err := decodeHistory(appendHistory(nil, got)); err != nil || len(again) != len(got) {
-				t.Errorf("life %x: %v", b, err)
+				t.Errorf("history %x: %v", b, err)
 			}
 		}
 	})
@@ -183,7 +183,7 @@ func TestOnlyTheDriverOfTheLatestTermStartsOperators(t *testing.T) {
 	}
 	history := map[base.ShardID][]HistoryEvent{2: sampleHistory()}
 	if err := d.AddHistory(ctx, old, history); !errors.Is(err, ErrStale) {
-		t.Errorf("a life of the earlier driver: %v", err)
+		t.Errorf("a history of the earlier driver: %v", err)
 	}
 	if _, err := d.TakeDriverToken(ctx, 8); !errors.Is(err, ErrStale) {
 		t.Errorf("the token of an earlier term: %v", err)
@@ -233,7 +233,7 @@ func TestShardHistoryKeepsItsFirstAndLatestEvents(t *testing.T) {
 		t.Errorf("the last two: %v %v", some, err)
 	}
 	if none, err := d.History(ctx, 1000, 2); err != nil || len(none) != 0 {
-		t.Errorf("a shard without a life: %v %v", none, err)
+		t.Errorf("a shard without a history: %v %v", none, err)
 	}
 	merged := map[base.ShardID][]HistoryEvent{5: {{UnixMS: 1000, Kind: HistoryMergedInto, Other: 4}}}
 	if err := d.AddHistory(ctx, f, merged); err != nil {

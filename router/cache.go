@@ -16,7 +16,7 @@ import (
 type entry struct {
 	desc   *base.Descriptor
 	leader atomic.Uint64 // base.StoreID, 0: unknown
-	skew   atomic.Uint64 // the shard's stamps less our clock, modulo 2^64, if it has refused a session for that
+	skew   atomic.Uint64 // the shard's timestamps less our clock, modulo 2^64, if it has refused a session for that
 
 	writes, lowWrites window
 }

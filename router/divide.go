@@ -19,11 +19,11 @@ type Piece struct {
 	Torn []uint32
 }
 
-// Divide divides valid steps by the shards that are known now, and returns the pieces in key order. A step on a range goes to
+// Divide groups valid steps by the shards that are known now, and returns the pieces in key order. A step on a range goes to
 // each of its shards. Errors are *Error.
 func (r *Router) Divide(ctx context.Context, steps []byte) ([]Piece, error) {
 	// A range that was scanned as one page lies in one shard, unless that was split since. If the cache disagrees, it may
-	// have missed a merge, and any answer of the shard repairs it.
+	// have missed a merge, and any response of the shard repairs it.
 	for _, s := range wire.Steps(steps) {
 		if s.Code != wire.OpCheckRange {
 			continue
@@ -94,7 +94,8 @@ func (r *Router) Locate(ctx context.Context, key []byte) (Route, error) {
 	return Route{}, req.err
 }
 
-// errStaleDivision ends a Prepare, a Claim, a fenced batch or a part of a DeleteRange whose shard has changed since it was cut.
+// errStaleDivision ends a Prepare, a Claim, a fenced batch or a part of a DeleteRange whose shard has changed since the operation was
+// divided.
 var errStaleDivision = fmt.Errorf("the shard of the batch was split: %w", ErrCrossShard)
 
 // spread makes a Batch whose keys reach beyond its shard a Transact, and the reverse.
@@ -141,7 +142,7 @@ func (r *Router) Anchor(op *wire.Op) {
 	*op = anchored
 }
 
-// FailedRow returns the row on which a batch with FlagReturnValue has failed. If the answer lacks the value, it reads the row as
+// FailedRow returns the row on which a batch with FlagReturnValue has failed. If the response lacks the value, it reads the row as
 // it is now.
 func (r *Router) FailedRow(ctx context.Context, steps []byte, failed *wire.Response) (wire.Row, error) {
 	f := wire.FailureOf(failed.Payload)

@@ -13,7 +13,7 @@
 //	DoMany   sends independent operations concurrently, in one frame per node
 //	sessions the slots that make a retried write idempotent
 //	Resolve  settles a write whose outcome is unknown
-//	Cut      divides the steps of a batch by shard
+//	Divide   divides the steps of a batch by shard
 //	ReadSet  records and validates a transaction's reads; Claim blocks other writers after repeated conflicts
 //	Tracker  keeps the reads of one run at one version, which it moves forward while they hold
 //	Past     finds a version that has every acknowledged write, reads at it, and has the nodes keep its history

@@ -25,7 +25,7 @@ var (
 	ErrCrossShard = errors.New("keys lie in more than one shard")
 	// ErrDenied says that the caller may not do this; the text says what would allow it.
 	ErrDenied = errors.New("permission denied")
-	// ErrInvalid says that no retry can make the operation valid; the text names what to mend.
+	// ErrInvalid says that no retry can make the operation valid; the text names what to fix.
 	ErrInvalid = wire.ErrInvalid
 )
 

@@ -9,7 +9,7 @@ import (
 )
 
 // One DoMany has at most inFlight operations on their way, and as many as are expected to bring inFlightBytes of keys,
-// values and answers. How large answers are is guessed from those of the past; until there are any, at firstGuess.
+// values and responses. How large responses are is guessed from those of the past; until there are any, at firstGuess.
 const (
 	inFlight      = 1024
 	inFlightBytes = 16 << 20
@@ -17,7 +17,7 @@ const (
 )
 
 // DoMany runs independent operations at the same time, a bounded part of them at once: those for one node leave in one
-// frame. Answer and error i belong to operation i, as from Do. Once ctx has ended nothing more is sent.
+// frame. Response and error i belong to operation i, as from Do. Once ctx has ended nothing more is sent.
 func (r *Router) DoMany(ctx context.Context, ops []wire.Op) ([]wire.Response, []error) {
 	responses, errs := make([]wire.Response, len(ops)), make([]error, len(ops))
 	r.DoEach(ctx, ops, func(i int, resp wire.Response, err error) { responses[i], errs[i] = resp, err })
@@ -77,7 +77,7 @@ func (r *Router) sawResponses(n, bytes int) {
 	r.rowBytes.Store(now) // of concurrent calls any may win
 }
 
-// runMany repeats rounds of attempts until all are over: each round is sent as a whole before any answer is awaited.
+// runMany repeats rounds of attempts until all are over: each round is sent as a whole before any response is awaited.
 // It calls over once for each request.
 func (r *Router) runMany(ctx context.Context, reqs []request, over func(i int)) {
 	for i := range reqs {

@@ -13,7 +13,7 @@ import (
 type many struct {
 	*world
 	lots []int // how many each had
-	most int   // bytes of answers that were under way at once
+	most int   // bytes of responses that were in flight at once
 }
 
 func (m *many) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Response, error)) {
@@ -61,7 +61,7 @@ func TestManyOperationsAreBoundedByWhatTheirResponsesTake(t *testing.T) {
 		t.Fatal(errs[199])
 	}
 	if m.most > inFlightBytes {
-		t.Errorf("%d bytes under way", m.most)
+		t.Errorf("%d bytes in flight", m.most)
 	}
 	for k := range m.rows {
 		m.rows[k] = "small"
@@ -71,6 +71,6 @@ func TestManyOperationsAreBoundedByWhatTheirResponsesTake(t *testing.T) {
 		r.DoMany(context.Background(), gets(200))
 	}
 	if last := m.lots[len(m.lots)-1]; last != 200 {
-		t.Errorf("lots of %d after many small answers", last)
+		t.Errorf("lots of %d after many small responses", last)
 	}
 }

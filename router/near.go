@@ -19,7 +19,7 @@ type ReadMode struct {
 	Follower bool
 	// MaxAge, if above 0, lets any replica serve the read from a state of at most that age. In whole milliseconds.
 	MaxAge time.Duration
-	// Expiry has the answers carry the expiries of rows.
+	// Expiry has the responses carry the expiries of rows.
 	Expiry bool
 	// Latest lets ScanOneState and GetOneState return each row as it is when they reach it.
 	Latest bool
@@ -45,7 +45,7 @@ func (m *ReadMode) Set(op *wire.Op) {
 // A read that any replica may serve is sent to the nearest one first: the one that Config.Near ranks highest, of those a
 // follower if the read asked for one, of those a voter, of those each in turn. One that failed a moment ago comes after
 // all others. Whoever does not serve it is not asked again; when all have been asked, the read goes on like any other,
-// to the leader and wherever the answers point.
+// to the leader and wherever the responses point.
 
 // shunFor is how long a node that did not answer, or could not serve, comes last.
 const shunFor = 2 * time.Second
@@ -175,7 +175,7 @@ func (req *request) askOthersForHistory() bool {
 	return true
 }
 
-// learnNear takes from the answer of a replica what it says about the shard. The next one is asked whatever it says.
+// learnNear takes from the response of a replica what it says about the shard. The next one is asked whatever it says.
 func (r *Router) learnNear(req *request, act action, resp *wire.Response) {
 	switch act {
 	case follow:

@@ -18,7 +18,7 @@ import (
 // first asks for the present rows, and turns to a version only if the responses do not prove one state by themselves:
 //
 //   - One page is one state. If more follows in the same shard, the page's wire.Opening is the version of the others.
-//   - Each get holds from its last change up to its Stamps.Before. If these intervals overlap, the gets are one state. Otherwise the
+//   - Each get holds from its last change up to its Timestamps.Before. If these intervals overlap, the gets are one state. Otherwise the
 //     highest change is the version, and those gets are repeated that are not known to hold there.
 //
 // A scan cannot take rows back, so one that may reach a second shard has to choose its version before it returns any row. Most callers
@@ -172,12 +172,12 @@ type Gets struct {
 	// Responses and Errs are as from DoMany. An error may also be ErrHistoryLost.
 	Responses []wire.Response
 	Errs      []error
-	// Timestamps have been cut off the answers. They are zero if the mode asks for no single state.
+	// Timestamps have been cut off the responses. They are zero if the mode asks for no single state.
 	Timestamps []wire.Timestamps
-	// The answers hold at each version from Since.Version up to Until. Until is lower if no such version is known.
+	// The responses hold at each version from Since.Version up to Until. Until is lower if no such version is known.
 	Since State
 	Until uint64
-	// Standby says that the cluster is a standby for some of the keys. The answers of several calls then need a State from FindState.
+	// Standby says that the cluster is a standby for some of the keys. The responses of several calls then need a State from FindState.
 	Standby bool
 }
 

@@ -14,11 +14,11 @@ import (
 type action uint8
 
 const (
-	accept  action = iota // the answer is the result
+	accept  action = iota // the response is the result
 	refuse                // definite and final
 	unsure                // the write may have happened: final, unless it has a session (S2)
 	follow                // another node leads: ask it
-	repair                // the descriptor was old: take the new ones from the answer
+	repair                // the descriptor was old: take the new ones from the response
 	search                // the node does not have the shard: ask the Directory
 	another               // the node cannot serve: ask the next replica
 	waitFor               // the node, the queue to it, or its disk is full: the same again after a pause
@@ -80,7 +80,7 @@ func decideCode(write bool, c wire.Code) action {
 	return another
 }
 
-// responseError is the Reason made of an answer that is not a result.
+// responseError is the Reason made of a response that is not a result.
 type responseError struct {
 	code    wire.Code
 	arg     uint64

@@ -383,7 +383,7 @@ func (f directoryFunc) Lookup(ctx context.Context, k []byte, rev bool) ([]Route,
 	return f(ctx, k, rev)
 }
 
-// TestASplitIsFollowedWithoutTheDirectory: the answer names both sides, the next attempt goes to the right one, at the
+// TestASplitIsFollowedWithoutTheDirectory: the response names both sides, the next attempt goes to the right one, at the
 // node that answered, and at once.
 func TestASplitIsFollowedWithoutTheDirectory(t *testing.T) {
 	w := newWorld(100)

@@ -44,7 +44,7 @@ func (rd *Read) Condition() wire.Sub {
 type ReadSet []Read
 
 // expiryGuard returns a read of the row of a page that expires first. The condition on a page counts rows until they are removed,
-// but the condition on a key fails as soon as its row is due. A stamp that no real read has marks it, also within a read token.
+// but the condition on a key fails as soon as its row is due. A timestamp that no real read has marks it, also within a read token.
 func expiryGuard(row *wire.Row) Read {
 	return Read{Key: bytes.Clone(row.Key), Version: row.Version, Timestamps: wire.Timestamps{Before: math.MaxUint64}}
 }
@@ -64,7 +64,7 @@ func (rs ReadSet) Conditions(buf []byte) []byte {
 }
 
 // GetTracked reads keys at their leaders, as DoMany does, and adds the reads to rs, which keeps the keys. The error is
-// that of the first key that could not be read. The answers end with their expiries.
+// that of the first key that could not be read. The responses end with their expiries.
 func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]wire.Response, error) {
 	return r.getTracked(ctx, keys, when{}, rs)
 }
@@ -172,7 +172,7 @@ func (r *Router) scanTracked(
 	}
 }
 
-// fetchTracked is fetch for a page with stamps and an expiry guard. It also returns the read of the whole page.
+// fetchTracked is fetch for a page with timestamps and an expiry guard. It also returns the read of the whole page.
 func (c *cursor) fetchTracked(ctx context.Context) (p page, rd Read, err error) {
 	asked := wire.Span{Start: c.lo, End: c.hi}
 	c.timestamps, c.tracked = true, true

@@ -14,10 +14,10 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// errNoResponse ends an attempt whose answer did not come in time.
+// errNoResponse ends an attempt whose response did not come in time.
 var errNoResponse = errors.New("no response in time")
 
-// call is the part of an attempt that a Sender holds on to: pooled, unless an answer may still come after its end.
+// call is the part of an attempt that a Sender holds on to: pooled, unless a response may still come after its end.
 type call struct {
 	op    wire.Op
 	ch    chan outcome // capacity 1: done never blocks
@@ -37,11 +37,11 @@ func newCall() any {
 	return c
 }
 
-// request is one operation until it has its answer: send makes an attempt, finishAttempt takes its outcome and decides what follows.
+// request is one operation until it has its response: send makes an attempt, finishAttempt takes its outcome and decides what follows.
 type request struct {
 	call     *call
 	lo, hi   []byte // what clip cuts from
-	clip     bool   // a scan page or a piece of a DeleteRange: cut to the shard that is found
+	clip     bool   // a scan page or a piece of a DeleteRange: limited to the shard that is found
 	exact    bool   // with clip: fail unless the shard has exactly this range
 	reverse  bool
 	start    time.Time
@@ -55,7 +55,7 @@ type request struct {
 	avoid    base.StoreID // failed last: ask another one first
 	turn     int          // replicas tried without a hint
 	attempts int
-	failures int // attempts without an answer in a row; now and then the Directory may know better
+	failures int // attempts without a response in a row; now and then the Directory may know better
 	lookup   bool
 	out      outcome
 	said     error     // why the last attempt that was not cut short has failed
@@ -106,7 +106,7 @@ func (r *Router) prepare(ctx context.Context, req *request, op wire.Op) {
 	}
 }
 
-// release gives the call back. The answer stays valid.
+// release gives the call back. The response stays valid.
 func (r *Router) release(req *request) {
 	var unresolved *Unresolved
 	if e, ok := req.err.(*Error); ok && !req.barrier && errors.Is(e, ErrAmbiguous) {
@@ -175,7 +175,7 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 	if limit := r.cfg.ReadTimeout << min(req.slow, 5); req.repeatable() && left > limit+readSlack {
 		left, req.until = limit, now.Add(limit+readSlack)
 	} else {
-		left -= min(left/10, readSlack) // so that the node's own definite answer arrives before we stop listening
+		left -= min(left/10, readSlack) // so that the node's own definite response arrives before we stop listening
 	}
 	op.Timeout = uint32(max(1, min(left/time.Millisecond, 1<<31)))
 	req.ends = now.Add(left)
@@ -186,7 +186,7 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 	return true
 }
 
-// readSlack is how much longer than the node the router waits for the answer.
+// readSlack is how much longer than the node the router waits for the response.
 const readSlack = 200 * time.Millisecond
 
 // finishAttempt waits for the attempt's outcome and acts on it: req is over, or is to be sent again after req.delay.
@@ -220,7 +220,7 @@ func (r *Router) await(ctx context.Context, req *request) {
 		req.out.err = fmt.Errorf("%w: %w", why, ErrNotSent)
 		return
 	}
-	// The answer may come at any time now: leave this call to it.
+	// The response may come at any time now: leave this call to it.
 	select {
 	case req.out = <-req.call.ch:
 		return
@@ -251,7 +251,7 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		r.noteSilence(req)
 	}
 	if act == accept && req.clip && req.call.op.Code == wire.OpScan && resp.Version != 0 && resp.Version != req.call.op.Version {
-		act = search // the page was cut from another range than the one we would resume after
+		act = search // the page was read from another range than the one we would resume after
 	}
 	if act == accept && resp.Code == wire.ConditionFailed && req.call.op.Past.IsVersioned() {
 		req.loss, req.moved = max(req.loss, wire.LossOf(resp)), req.moved || wire.LossOf(resp) == wire.LossMoved

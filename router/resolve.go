@@ -37,7 +37,7 @@ func (req *request) unresolved(cluster func() base.ClusterID) *Unresolved {
 	return &Unresolved{cluster: cluster(), session: op.Session, anchor: bytes.Clone(op.Anchor())}
 }
 
-// Resolve settles a write, and never applies it. If applied is true, a is the answer of the write. Otherwise the write has not
+// Resolve settles a write, and never applies it. If applied is true, resp is the response of the write. Otherwise the write has not
 // happened and never will. A DeleteRange counts as applied only if it has reached its last shard. Resolve may be repeated, and
 // any Router of the same cluster can call it. Every error is an *Error that matches ErrAmbiguous.
 func (r *Router) Resolve(ctx context.Context, w *Unresolved) (resp wire.Response, applied bool, err error) {
@@ -68,7 +68,7 @@ func (r *Router) Resolve(ctx context.Context, w *Unresolved) (resp wire.Response
 	return req.response, req.response.Code == wire.OK && !w.partial, nil
 }
 
-// handleBarrier ends a barrier if the answer says that the shard no longer knows the write, and reports whether it did.
+// handleBarrier ends a barrier if the response says that the shard no longer knows the write, and reports whether it did.
 func (req *request) handleBarrier(resp *wire.Response) bool {
 	var why string
 	switch {

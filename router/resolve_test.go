@@ -15,12 +15,12 @@ func TestQuarantinedSlotsAreReusedOldestFirstAndOnlyAtTheLimit(t *testing.T) {
 	for range maxQuarantined {
 		s := p.take()
 		if s.Slot == first.Slot {
-			t.Fatal("a parked slot is reused")
+			t.Fatal("a quarantined slot is reused")
 		}
 		p.quarantine(s)
 	}
 	if s := p.take(); s.Slot != first.Slot || s.Sequence <= first.Sequence || len(p.quarantined) != maxQuarantined {
-		t.Errorf("%+v follows %+v, with %d parked slots", s, first, len(p.quarantined))
+		t.Errorf("%+v follows %+v, with %d quarantined slots", s, first, len(p.quarantined))
 	}
 }
 

@@ -63,7 +63,7 @@ type Config struct {
 	OpTimeout time.Duration
 	// ReadTimeout bounds one attempt of a read, so that a node that hangs does not use up the whole budget: the next
 	// replica is asked after it. Default 2 s. It also bounds the first attempt of a write with a session; later ones
-	// get longer. A write without one waits for its answer until the deadline, since it may not be sent twice.
+	// get longer. A write without one waits for its response until the deadline, since it may not be sent twice.
 	ReadTimeout time.Duration
 	// Sessions gives writes of user keys a session, and sends them again when their outcome is not known.
 	Sessions bool
@@ -71,7 +71,7 @@ type Config struct {
 	Cluster func() base.ClusterID
 	// CrossShard has a node coordinate a Batch of user keys in several shards, which otherwise fails with ErrCrossShard.
 	CrossShard bool
-	// LookupTimeout bounds one question to the Directory. Default 3 s.
+	// LookupTimeout bounds one query to the Directory. Default 3 s.
 	LookupTimeout time.Duration
 	// BackoffMin and BackoffMax bound the pause between attempts, which grows by half and is jittered. Defaults 5 and 250 ms:
 	// an election takes a second or two, and the pause adds at most its own length to the outage.
@@ -113,9 +113,9 @@ type Router struct {
 	cancel  Canceler   // the Sender, if it can
 	many    ManySender // the Sender, if it can
 	cache   *cache
-	asking  [2]chan struct{} // a token while a question for user or for system keys is with the Directory
+	asking  [2]chan struct{} // a token while a request for user or for system keys is with the Directory
 	calls   sync.Pool
-	// rowBytes is about how large the answers of recent DoManys were, in bytes; 0: none yet.
+	// rowBytes is about how large the responses of recent DoManys were, in bytes; 0: none yet.
 	rowBytes atomic.Int64
 	shunned  shunned
 	hung     atomic.Uint64 // the base.StoreID that last let an attempt run out
@@ -141,7 +141,7 @@ func New(cfg Config) *Router {
 }
 
 // Do runs one operation within one shard; op.Shard, Version, Req and Timeout are set by the Router. The error is nil
-// exactly if the answer's code is OK, NotFound or ConditionFailed; otherwise it is an *Error. A Scan or DeleteRange
+// exactly if the response's code is OK, NotFound or ConditionFailed; otherwise it is an *Error. A Scan or DeleteRange
 // whose range, or a Batch whose keys, lie in several shards fails with ErrCrossShard: see Scan, DeleteRange and
 // Config.CrossShard. For a Prepare or Settle, Expired and Sealed are results too, and with FlagNoWait a lock.
 func (r *Router) Do(ctx context.Context, op wire.Op) (wire.Response, error) {
@@ -149,7 +149,7 @@ func (r *Router) Do(ctx context.Context, op wire.Op) (wire.Response, error) {
 	return resp, err
 }
 
-// Trace says how an answer came about that is a result and yet a failure to the caller: NotFound or ConditionFailed.
+// Trace says how a response came about that is a result and yet a failure to the caller: NotFound or ConditionFailed.
 type Trace struct {
 	Shard    base.ShardID
 	Store    base.StoreID // the node that answered
@@ -157,7 +157,7 @@ type Trace struct {
 	Elapsed  time.Duration
 }
 
-// DoTraced is Do with a Trace, which is set if the answer's code is NotFound or ConditionFailed.
+// DoTraced is Do with a Trace, which is set if the response's code is NotFound or ConditionFailed.
 func (r *Router) DoTraced(ctx context.Context, op wire.Op) (wire.Response, Trace, error) {
 	var req request
 	r.prepare(ctx, &req, op)
@@ -207,7 +207,7 @@ func WithGiveUp(ctx context.Context, wanted <-chan struct{}) (context.Context, c
 	return context.WithValue(ctx, giveUpKey{}, giveUp{wanted, cancel}), cancel
 }
 
-// Learn puts routes into the cache, for example those that came with another answer.
+// Learn puts routes into the cache, for example those that came with another response.
 func (r *Router) Learn(routes []Route) {
 	for _, rt := range routes {
 		r.cache.insert(rt.Desc, rt.Leader, 0)
@@ -281,7 +281,7 @@ func (r *Router) route(ctx context.Context, req *request) error {
 	return nil
 }
 
-// find asks the Directory, one question at a time: of many operations that miss, the first brings the answer for most.
+// find asks the Directory, one query at a time: of many operations that miss, the first brings the response for most.
 // bad is the entry that is missing something, or nil.
 func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, error) {
 	key := req.call.op.Key
@@ -293,7 +293,7 @@ func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, er
 	}
 	ctx, cancel := context.WithDeadline(ctx, req.deadline)
 	defer cancel()
-	// On a node the Directory answers questions for user keys by reading system keys, through this same Router: the two
+	// On a node the Directory answers queries for user keys by reading system keys, through this same Router: the two
 	// must not wait for each other.
 	asking := r.asking[0]
 	if isSystem(key, req.clip && req.reverse) {
@@ -322,7 +322,7 @@ func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, er
 // shard's response brings the newer route back.
 const distrustAfter = 6
 
-// ask puts one question to the Directory and takes its answer into the cache. With overrule set, the answer also replaces
+// ask puts one query to the Directory and takes its response into the cache. With overrule set, the response also replaces
 // routes that are not older.
 func (r *Router) ask(ctx context.Context, key []byte, reverse, overrule bool) error {
 	ctx, cancel := context.WithTimeout(ctx, r.cfg.LookupTimeout)

@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// slow is a world whose answers take a while.
+// slow is a world whose responses take a while.
 type slow struct {
 	*world
 	delay time.Duration
@@ -109,7 +109,7 @@ func TestAParallelScanThatIsBrokenOffCallsOffWhatItReadsAhead(t *testing.T) {
 		at := sent()
 		time.Sleep(time.Hour) // of virtual time: whoever still reads would read the other 30 pages
 		if more := sent() - at; more > 4 {
-			t.Errorf("%d pages were read after the end, of which 4 may have been under way", more)
+			t.Errorf("%d pages were read after the end, of which 4 may have been in flight", more)
 		}
 	}) // a goroutine that is left fails the bubble
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// sessions gives out the slots of a Router, one for each write under way (docs/design/atomic.md#sessions).
+// sessions gives out the slots of a Router, one for each write in flight (docs/design/atomic.md#sessions).
 type sessions struct {
 	pools [256]slotPool // by shard
 }
@@ -55,7 +55,7 @@ func (p *slotPool) freeLocked(slot uint64) {
 	p.taken[n/64] &^= 1 << (n % 64)
 }
 
-// maxQuarantined bounds the parked slots of a pool, and with them the extra session records of a shard.
+// maxQuarantined bounds the quarantined slots of a pool, and with them the extra session records of a shard.
 const maxQuarantined = 1024
 
 // quarantine keeps the slot of a write with an unknown outcome from later writes, whose results would replace the one that Resolve
@@ -86,7 +86,7 @@ func (req *request) repeatable() bool {
 	return !op.Code.IsWrite() || op.HasSession() || op.Code.EndsLocks() || op.Code == wire.OpClaim
 }
 
-// handleSession acts on the answers that concern sessions and parts, and reports whether a was one.
+// handleSession acts on the responses that concern sessions and parts, and reports whether a was one.
 func (r *Router) handleSession(req *request, resp *wire.Response) bool {
 	op := &req.call.op
 	switch {
@@ -97,7 +97,7 @@ func (r *Router) handleSession(req *request, resp *wire.Response) bool {
 		req.over, req.response = true, *resp // the coordinator decides
 	case resp.Code == wire.Expired && req.slots != nil:
 		req.entry.skew.Store(resp.Arg - wire.TimestampAt(time.Now()))
-		if req.unsure != nil { // with another stamp it might happen twice (A3)
+		if req.unsure != nil { // with another timestamp it might happen twice (A3)
 			req.fail(ErrAmbiguous, errors.New("the shard no longer has the session record of this write"))
 			break
 		}

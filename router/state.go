@@ -57,7 +57,7 @@ func (w when) set(op *wire.Op) {
 
 func (w when) hides(expiry uint64) bool { return expiry != 0 && expiry <= w.due }
 
-// hideExpired turns the result of a get, whose stamps are cut off, into an absent key if its row has expired. Otherwise it cuts the
+// hideExpired turns the result of a get, whose timestamps are cut off, into an absent key if its row has expired. Otherwise it cuts the
 // expiry off too, unless the caller wants it.
 func (w when) hideExpired(resp *wire.Response, wanted bool) {
 	if w.due == 0 {

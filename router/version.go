@@ -360,7 +360,7 @@ func fromOpening(span wire.Span, p *page) State {
 	return State{Span: span, Version: p.opening.Version, Due: p.opening.Due, Issuer: p.node}
 }
 
-// overlap finds a version for reads of the present. Each holds from its last change up to its Stamps.Before.
+// overlap finds a version for reads of the present. Each holds from its last change up to its Timestamps.Before.
 type overlap struct {
 	since  when // the last change of any
 	until  when // the lowest Before

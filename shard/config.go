@@ -28,7 +28,7 @@ type Sender interface {
 
 // Waiter takes the outcome of a request. Complete is called exactly once for each request, by a worker, or within Write
 // or ReadIndex if the request is refused at once or confirmed by a lease. So Complete must not block, and the caller of
-// Write must not hold a lock that Complete takes. The waiter may keep the answer's payload.
+// Write must not hold a lock that Complete takes. The waiter may keep the response's payload.
 type Waiter interface {
 	Complete(req uint64, resp wire.Response)
 }
@@ -51,7 +51,7 @@ type WriteRequest struct {
 type ReadRequest struct {
 	Shard    base.ShardID
 	Version  uint64
-	Key, End []byte // what is to be read, for the answer to a stale route; optional. No End: Key alone
+	Key, End []byte // what is to be read, for the response to a stale route; optional. No End: Key alone
 	Req      uint64
 	Deadline time.Duration // on Clock.Boot; 0 means Config.RequestTimeout from now
 	Waiter   Waiter
@@ -61,7 +61,7 @@ type ReadRequest struct {
 	Follower bool
 	MaxAge   time.Duration
 	// IndexOnly asks a leader for the read index alone, for a read at another store. The index is the Arg of the OK
-	// answer, and Version is not checked.
+	// response, and Version is not checked.
 	IndexOnly bool
 	// Settled says that the request reads no rows that could still change, so it needs no read index.
 	Settled bool
@@ -71,7 +71,7 @@ type ReadRequest struct {
 
 // Config configures a Store. Store, Incarnation, Engine and Sender are required. In every other field, zero selects the default.
 type Config struct {
-	// Store is the id of this store. Incarnation numbers its lives, and each life has a higher one than all before.
+	// Store is the id of this store. Incarnation numbers its incarnations, and each incarnation has a higher one than all before.
 	Store       base.StoreID
 	Incarnation uint64
 	Engine      *engine.Engine
@@ -88,7 +88,7 @@ type Config struct {
 	Governor *governor.Governor
 
 	// Indexes asks leaders on other stores for read indexes. Without it this store serves reads only of shards that it
-	// leads. IndexTimeout bounds one such question, 1 s.
+	// leads. IndexTimeout bounds one such request, 1 s.
 	Indexes      IndexAsker
 	IndexTimeout time.Duration
 
@@ -116,7 +116,7 @@ type Config struct {
 
 	// SyncDepth is how many synced commits one worker may have in flight: 1, or 2 with NoOverlap. While one is in flight,
 	// another starts only for at most PipelineGroups groups, 1, with little queued, and only if no group waits already.
-	// That saves a few clients a part of a sync, but more and smaller batches cost processor time.
+	// That saves a few clients a part of a sync, but more and smaller batches cost CPU time.
 	SyncDepth      int
 	PipelineGroups int
 	// NoOverlap has a group wait for the sync of each Ready before it takes the next, and steps no group in a pass that

@@ -91,7 +91,7 @@
 // There is no goroutine and no timer per shard. Worker w owns every shard with shard % W == w. Only that worker touches the fields
 // in replica.worker, so they have no lock. Apply workers own the state machines in the same way.
 //
-// # Life of a Ready
+// # Life cycle of a Ready
 //
 //	step -> Ready -> [batch] -> send appends, hand what is durable to apply, Advance -> step -> Ready ...
 //	                   |   \....... synced -> send acknowledgements; step those that have waited
@@ -104,17 +104,17 @@
 // A crash before the sync restores the state before the Ready; no message that depends on the Ready has been sent. After a crash
 // between the sync and apply, the next start applies the entries from the Raft log.
 //
-// # Life of a write
+// # Life cycle of a write
 //
-//	queued --propose--> proposed (entry, unbound) --Ready--> pending (term, index) --commit--> apply task --> answer
+//	queued --propose--> proposed (entry, unbound) --Ready--> pending (term, index) --commit--> apply task --> response
 //	  |  NotLeader, Busy, EpochMismatch, TimedOut:          |  another term's entry at that index: NotLeader
 //	  |  it will never happen                               |  deadline, fault, stop: Ambiguous
 //
 // # Leases and quiescence
 //
-//	follower   step a leader's message --lease grant--> not ticked, shown no vote, answers stamped
+//	follower   step a leader's message --lease grant--> not ticked, shown no vote, sends lease acks
 //	           --epoch ends, release--> queued for an election --its turn--> candidate
-//	leader     stamped answers --quorum--> lease: local reads --vote, later term, transfer--> withdrawn, followers released
+//	leader     lease acks --quorum--> lease: local reads --vote, later term, transfer--> withdrawn, followers released
 //	both       awake --grant active or lease valid, no follower lags--> steady --idle--> quiesced --any visit--> steady
 //	           steady --a lost message, or anything but writes--> awake
 //

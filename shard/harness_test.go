@@ -61,8 +61,8 @@ type testNode struct {
 	ship        *shipper
 
 	live     *liveness.Monitor
-	promise  time.Duration // that its next life gives; 0: testPromise, negative: none
-	recorded time.Duration // that its next life keeps quiet for; 0: testPromise
+	promise  time.Duration // that its next incarnation gives; 0: testPromise, negative: none
+	recorded time.Duration // that its next incarnation keeps quiet for; 0: testPromise
 	mute     bool          // its Monitor is not heard
 	deaf     bool          // it forgets what leaders release
 	released []liveness.Group
@@ -444,7 +444,7 @@ func (a *responses) Complete(req uint64, ans wire.Response) {
 		a.t.Errorf("request %d completed twice or never made: %s", req, ans.Code)
 	}
 	if ans.Req != req {
-		a.t.Errorf("request %d has an answer for %d", req, ans.Req)
+		a.t.Errorf("request %d has a response for %d", req, ans.Req)
 	}
 	delete(a.mu.open, req)
 	a.mu.got[req] = ans
@@ -477,7 +477,7 @@ func op(code wire.OpCode, shard base.ShardID, key, value string) wire.Op {
 	return wire.Op{Code: code, Shard: shard, Version: 1, Key: base.UserKey([]byte(key)), Value: []byte(value)}
 }
 
-// write sends one write to a store without waiting for its answer.
+// write sends one write to a store without waiting for its response.
 func (c *cluster) write(n *testNode, o wire.Op, a *responses, deadline time.Duration) uint64 {
 	c.next++
 	req := c.next
@@ -503,7 +503,7 @@ func (c *cluster) readIndex(n *testNode, shard base.ShardID, a *responses, deadl
 	return req
 }
 
-// put writes at the leader and waits for the answer, which must be OK. If an election is running, put waits for its end:
+// put writes at the leader and waits for the response, which must be OK. If an election is running, put waits for its end:
 // Raft draws its timeouts at random, so no number of ticks rules out a split vote.
 func (c *cluster) put(shard base.ShardID, key, value string) wire.Response {
 	c.t.Helper()
@@ -514,7 +514,7 @@ func (c *cluster) put(shard base.ShardID, key, value string) wire.Response {
 	return c.putAt(n, shard, version(n, shard), key, value)
 }
 
-// putAt writes at a store and at a version of the shard, and waits for the answer, which must be OK.
+// putAt writes at a store and at a version of the shard, and waits for the response, which must be OK.
 func (c *cluster) putAt(n *testNode, shard base.ShardID, version uint64, key, value string) wire.Response {
 	c.t.Helper()
 	a := newResponses(c.t)
@@ -676,7 +676,7 @@ func (c *cluster) heartbeat() {
 	if !c.live {
 		return
 	}
-	for range 3 { // question, answer, and what an answer makes urgent
+	for range 3 { // request, response, and what a response makes urgent
 		c.each(func(n *testNode) { n.live.Tick(n.Boot()) })
 		for c.net.Step() {
 		}

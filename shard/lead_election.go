@@ -35,7 +35,7 @@ const (
 	// rankTicks is the number of ticks between the turns of two followers. More ticks are added while the queue is
 	// long. An election takes one or two round trips and syncs.
 	rankTicks = 3
-	// campaignAttempts is how often a candidate without any answer asks again, once every campaignTicks. Together that is
+	// campaignAttempts is how often a candidate without any response asks again, once every campaignTicks. Together that is
 	// about as long as the supports that two stores give a third one may end apart.
 	campaignAttempts = 5
 	campaignTicks    = 2
@@ -354,7 +354,7 @@ func (q *wakeQueue) mustWake(r *replica, store base.StoreID) bool {
 	return lacks
 }
 
-// ackOf returns the last lease stamp of a follower, or the zero value if there is none.
+// ackOf returns the last lease ack of a follower, or the zero value if there is none.
 func (ld *leading) ackOf(id base.ReplicaID) (s followerAck) {
 	for i := range ld.acks {
 		if ld.acks[i].replica == id {
@@ -514,7 +514,7 @@ func (rw *replicaWorker) compareLog(m *raftpb.Message) (ahead int, ok bool) {
 }
 
 // prefers reports whether another voter goes first if both campaign at the same moment. All replicas of a group give
-// the same answer.
+// the same result.
 func prefers(r *replica, other base.ReplicaID) bool {
 	d := r.desc.Load()
 	if d == nil {

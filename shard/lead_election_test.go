@@ -423,7 +423,8 @@ func TestAStoreWithoutLeasesWorksWithOthersThatHaveThem(t *testing.T) {
 	c.put(7, "a", "1")
 	c.mustReadNow(c.leased(7), 7, "a", "1")
 	c.everywhere(7, "a", "1")
-	// What its earlier life was promised would be counted once more, and end: the others learn of a new life from its beats.
+	// What its earlier incarnation was promised would be counted once more, and end: the others learn of a new incarnation from its
+	// heartbeats.
 	c.until("the support of its earlier life has ended", func() bool {
 		for _, n := range c.nodes {
 			if n != three && n.live.Epoch(3, n.Boot()) != 0 {
@@ -481,7 +482,7 @@ func TestASnapshotKeepsThePromiseOfTheReplicaItReplaces(t *testing.T) {
 	c, _, old, next := replacedOn3(t)
 	three := c.nodes[3]
 	next.in.Lock()
-	next.in.msgs = nil // of the leader: they would make it promise anew
+	next.in.msgs = nil // of the leader: they would make it promise again
 	next.in.Unlock()
 	three.passes()
 	if p := next.activeGrant(three.Boot()); p == nil || p != old.grant.Load() {
@@ -550,7 +551,7 @@ func TestAReleaseStandsWhileTheLeadersLastMessagesWaitForTheDisk(t *testing.T) {
 	}
 }
 
-// asks hands a replica of shard 7 another store's question for a pre-vote in the next term.
+// asks hands a replica of shard 7 another store's request for a pre-vote in the next term.
 func (n *testNode) asks(from base.StoreID, logTerm, index uint64) {
 	n.store.Step([]raftwire.RaftMessage{msgBetween(7, from, n.id, raftpb.Message{
 		Type: raftpb.MsgPreVote, Term: n.store.replicas.lookup(7).worker.term + 1, LogTerm: logTerm, Index: index,
@@ -617,7 +618,7 @@ func TestACandidateThatCannotWinHoldsNobodyUp(t *testing.T) {
 		c.tick()
 	}
 	if asked > 2 { // the first one may come before the other store has lost the leader
-		t.Errorf("%d questions of a candidate that was refused at once", asked)
+		t.Errorf("%d requests of a candidate that was refused at once", asked)
 	}
 	c.mustReadNow(c.leased(7), 7, "a", "2")
 	t.Logf("a leader after %d ticks of 100 ms", ticks)
@@ -650,7 +651,7 @@ func TestACandidateIsLetGoFirstOnceHoweverOftenItAsks(t *testing.T) {
 	c.ticksAlone(two, 3*rankTicks, ask, two.campaigns)
 }
 
-// The word of the lapse is under way when a candidate asks: it finds no promise to end.
+// The word of the lapse is in flight when a candidate asks: it finds no promise to end.
 func TestWhoLetsACandidateEndItsPromiseStandsIfThatOneLoses(t *testing.T) {
 	c, _ := liveShard(t, nil)
 	two := c.nodes[2]

@@ -16,7 +16,7 @@ import (
 
 // Leases: how a leader knows that it may serve reads alone (rules V2, V3, V4).
 //
-// A follower grants its leader a lease and stamps its answers with the epoch of its store's support for the leader's
+// A follower grants its leader a lease and marks its responses with the epoch of its store's support for the leader's
 // store. The leader counts the follower for as long as that support still has that epoch. The worker publishes the
 // followers that may be counted as an immutable lease. A reader checks on its own goroutine whether the lease has a quorum
 // at that moment. The worker withdraws the lease before any message leaves that could make another leader: a message of a
@@ -86,7 +86,7 @@ func (r *replica) leaseAt(now time.Duration) *lease {
 	return nil
 }
 
-// followerAck is the latest lease stamp of one follower in the term that this replica leads.
+// followerAck is the latest lease ack of one follower in the term that this replica leads.
 type followerAck struct {
 	replica base.ReplicaID
 	epoch   uint64        // 0: none yet
@@ -119,7 +119,7 @@ type leading struct {
 	thaw      *thawing    // its progress in ending a freeze
 }
 
-// takeLeaseAck records that a follower has answered, and the lease grant that the answer carries.
+// takeLeaseAck records that a follower has answered, and the lease grant that the response carries.
 func (w *worker) takeLeaseAck(r *replica, m *inMessage) {
 	ld := &r.worker.leading
 	if ld.first == 0 || m.msg.Term != ld.term {
@@ -414,7 +414,7 @@ func (w *worker) announce(r *replica, old *leadership, l leadership) {
 // grant a promise.
 //
 // A follower grants a lease when its worker steps a message of a leader whose store this store supports. From then on
-// its answers to that leader carry the epoch of the support as a stamp. While the epoch lasts, the replica is not
+// its responses to that leader carry the epoch of the support in a lease ack. While the epoch lasts, the replica is not
 // ticked, does not campaign, and is shown no request for a vote except those of a leadership transfer. It does not
 // matter whether raft still knows the leader, since raft forgets it on any delayed message of a higher term.
 //
@@ -423,7 +423,7 @@ func (w *worker) announce(r *replica, old *leadership, l leadership) {
 // otherwise go on refusing other candidates.
 //
 // A grant outlives the replica object: the object that takes its place inherits the grant. A grant does not outlive the
-// process. A started store therefore gives no votes for as long as any grant of an earlier life may last.
+// process. A started store therefore gives no votes for as long as any grant of an earlier incarnation may last.
 
 // leaseGrant is a follower's promise not to vote against its leader. It is immutable once published.
 type leaseGrant struct {
@@ -456,7 +456,7 @@ func (w *worker) mayStep(r *replica, m *inMessage) bool {
 	}
 	// Only a leader orders a transfer, and it has given up its lease before that (V4). So the votes that the target asks for
 	// are safe, and no other request can carry this mark. Leases of earlier terms have ended with that leader's election, so
-	// grants that this store may have given in an earlier life do not matter either.
+	// grants that this store may have given in an earlier incarnation do not matter either.
 	if string(m.msg.Context) == campaignTransfer {
 		return true
 	}
@@ -469,7 +469,7 @@ func (w *worker) mayStep(r *replica, m *inMessage) bool {
 		return w.queue.admitsUnboundVote(r, m)
 	}
 	// The candidate may be right (V8): the release may be lost, or a message that waited behind a stalled disk may have renewed
-	// the grant after it. The next regular question is many seconds away, and the shard may need this vote.
+	// the grant after it. The next regular request is many seconds away, and the shard may need this vote.
 	w.store.live.Ask(p.store, []liveness.Group{{Shard: r.shard, Term: p.term, Follower: r.id}})
 	if first, _ := r.worker.log.Bounds(); m.msg.Index+1 >= first {
 		r.worker.compaction.keepAbove(m.msg.Index, cutOffElections*w.store.cfg.ElectionTick)
@@ -478,7 +478,7 @@ func (w *worker) mayStep(r *replica, m *inMessage) bool {
 	return false
 }
 
-// afterStep looks at a message that raft has just taken. A leader's message makes a lease grant, and an answer may
+// afterStep looks at a message that raft has just taken. A leader's message makes a lease grant, and a response may
 // carry one.
 func (w *worker) afterStep(r *replica, m *inMessage) {
 	switch t := m.msg.Type; {
@@ -510,7 +510,7 @@ func (w *worker) grantLease(r *replica, m *inMessage) {
 		return // raft has not followed it
 	}
 	if r.worker.released.covers(m.store, st.Term, w.now) {
-		// The message was under way when its leader gave up. Raft must neither wait for that leader nor refuse others for it.
+		// The message was in flight when its leader gave up. Raft must neither wait for that leader nor refuse others for it.
 		w.expireElectionClock(r)
 		if !r.worker.election.queued {
 			w.queue.addElectionAt(r, m.store, w.now+w.queue.rankDelay())
@@ -530,8 +530,8 @@ func (w *worker) grantLease(r *replica, m *inMessage) {
 	}
 }
 
-// leaseAck returns the stamp of an answer to a leader: the epoch of the lease grant, if it was given to that leader.
-// It is computed when the message leaves, after the sync that the answer waits for.
+// leaseAck returns the ack of a response to a leader: the epoch of the lease grant, if it was given to that leader.
+// It is computed when the message leaves, after the sync that the response waits for.
 func (w *worker) leaseAck(r *replica, m *raftpb.Message, to base.StoreID) (s raftwire.LeaseAck) {
 	if w.store.live == nil || m.Type != raftpb.MsgAppResp && m.Type != raftpb.MsgHeartbeatResp {
 		return s
@@ -571,7 +571,7 @@ func (w *worker) expireElectionClock(r *replica) {
 	}
 }
 
-// inQuietPeriod reports whether a lease grant of an earlier life of this store may still bind the replica (V7). The
+// inQuietPeriod reports whether a lease grant of an earlier incarnation of this store may still bind the replica (V7). The
 // only replica that a group ever had never granted anything, unless its log may bring another configuration. A replica
 // that became the only voter later may have: the leader that it granted a lease to may have been removed and not know
 // yet.
@@ -583,7 +583,7 @@ func (w *worker) inQuietPeriod(r *replica) bool {
 	return d == nil || d.NextReplicaID != 2 || !onlyVoter(d, r.id) || r.worker.nonvoter || r.mayChange()
 }
 
-// mayChange reports whether the log holds a conf change that is not applied. Entries of an earlier life are searched
+// mayChange reports whether the log holds a conf change that is not applied. Entries of an earlier incarnation are searched
 // once.
 func (r *replica) mayChange() bool {
 	rw := &r.worker
@@ -606,7 +606,7 @@ func (r *replica) mayChange() bool {
 }
 
 // tickRaft gives the group its ticks. A leader gets them even if it has a lease, since only heartbeats and their
-// answers repeat lost messages (V11).
+// responses repeat lost messages (V11).
 func (w *worker) tickRaft(r *replica, ticks int) {
 	rw := &r.worker
 	rn := rw.rn
@@ -656,7 +656,7 @@ func (w *worker) leavesElection(r *replica) bool {
 }
 
 // notifyHigherTerm tells a leader that this replica knows a higher term without a leader. The replica must not act on
-// that term itself. The leader would learn of it from the answer to its next heartbeat, but it may be quiesced and send
+// that term itself. The leader would learn of it from the response to its next heartbeat, but it may be quiesced and send
 // none.
 func (w *worker) notifyHigherTerm(r *replica, ticks int) {
 	rw := &r.worker

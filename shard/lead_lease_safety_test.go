@@ -40,7 +40,7 @@ func TestReadersAtTheLeaderKnowACommitBeforeFollowersDo(t *testing.T) {
 	lead.store.pool.Poll(0)
 	lead.syncsDone()
 	lead.paused = true
-	c.settle() // the followers have the entry, and their answers wait at the leader
+	c.settle() // the followers have the entry, and their responses wait at the leader
 	release := c.holdSyncs(lead)
 	c.write(lead, op(wire.OpPut, 7, "b", "1"), a, time.Hour)
 	lead.store.pool.Poll(0) // the sync of "b" hangs; its appends, which carry the commit of "a", have left
@@ -152,8 +152,8 @@ func TestALapsedLeaseConfirmsNoReadIndex(t *testing.T) {
 	c.until("answers", func() bool { return a.missing() == 0 })
 }
 
-// A follower's answer may wait for its disk while its support of the leader's store lapses and begins anew. In between it was
-// free to vote, so the answer must not carry the new epoch.
+// A follower's response may wait for its disk while its support of the leader's store lapses and begins again. In between it was
+// free to vote, so the response must not carry the new epoch.
 func TestAResponseCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 	c, lead := liveShard(t, func(cfg *Config) { cfg.ElectionTick = 60 })
 	two := c.nodes[2]
@@ -181,7 +181,7 @@ func TestAResponseCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 			if m := &msgs[i]; m.Msg.Type == raftpb.MsgAppResp && m.ToStore == 1 {
 				responses++
 				if m.LeaseAck.Epoch == now {
-					t.Errorf("an answer to a message of epoch %d has the stamp of epoch %d", old, now)
+					t.Errorf("a response to a message of epoch %d has the lease ack of epoch %d", old, now)
 				}
 			}
 		}
@@ -189,7 +189,7 @@ func TestAResponseCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 	release()
 	two.syncsDone()
 	if responses == 0 {
-		t.Fatal("no answer has left")
+		t.Fatal("no response has left")
 	}
 	two.tap(nil)
 	lead.filter(nil)
@@ -232,7 +232,7 @@ func TestFollowingAnUnsupportedLeaderEndsTheEarlierPromise(t *testing.T) {
 	}
 }
 
-// What an earlier life of the store has promised is not known, so it may not campaign either: a candidate votes for itself.
+// What an earlier incarnation of the store has promised is not known, so it may not campaign either: a candidate votes for itself.
 func TestAReplicaAsksForNoVotesWhileItsStoreKeepsQuiet(t *testing.T) {
 	for what, hears := range map[string]bool{"it hears nothing": false, "it hears of a later term": true} {
 		t.Run(what, func(t *testing.T) {
@@ -265,7 +265,7 @@ func TestAReplicaAsksForNoVotesWhileItsStoreKeepsQuiet(t *testing.T) {
 	}
 }
 
-// The promise goes to whoever raft follows. A heartbeat that was under way for long would move it to a store that does not
+// The promise goes to whoever raft follows. A heartbeat that was in flight for long would move it to a store that does not
 // lead any more, and leave the present leader without it.
 func TestALateHeartbeatOfAnEarlierLeaderMovesNoPromise(t *testing.T) {
 	c, lead := liveShard(t, nil)
@@ -407,7 +407,7 @@ func TestTheAgeOfAReadIndexCountsFromItsRequest(t *testing.T) {
 	a := newResponses(t)
 	asked := lead.Boot()
 	c.readIndex(lead, 7, a, time.Minute)
-	lead.passes() // the question has left
+	lead.passes() // the request has left
 	c.clock.now.Add(int64(300 * time.Millisecond))
 	c.until("the answer", func() bool { return a.missing() == 0 })
 	if f := r.followerReads.fresh.Load(); f == nil || f.latest.at > asked {

@@ -118,7 +118,7 @@ func TestAFollowerIgnoresVotesWhileItsLeaseGrantIsActive(t *testing.T) {
 		}
 	})
 	term := c.termOf(two, 7)
-	// A delayed answer of a higher term: raft takes the term and forgets its leader.
+	// A delayed response of a higher term: raft takes the term and forgets its leader.
 	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 3})})
 	two.passes()
 	if st := two.store.replicas.lookup(7).worker.rn.BasicStatus(); st.Lead != 0 || st.Term != term+3 {
@@ -171,7 +171,7 @@ func TestAResponseGivenUnderAnEarlierEpochDoesNotCount(t *testing.T) {
 	old := map[base.StoreID]uint64{}
 	for _, id := range []base.StoreID{2, 3} {
 		old[id] = lead.live.Held(id).Epoch
-		c.nodes[id].filter(func(m *raftwire.RaftMessage) bool { return false }) // no answers, no votes
+		c.nodes[id].filter(func(m *raftwire.RaftMessage) bool { return false }) // no responses, no votes
 	}
 	lead.mute = true
 	c.until("support lapses", func() bool {
@@ -204,7 +204,7 @@ func TestAResponseGivenUnderAnEarlierEpochDoesNotCount(t *testing.T) {
 // Rule V2.
 func TestAFollowerWithoutTheTermsFirstEntryDoesNotCount(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	// The next leader's appends get no answers; its heartbeats do, with stamps.
+	// The next leader's appends get no responses; its heartbeats do, with lease acks.
 	for _, id := range []base.StoreID{1, 3} {
 		c.nodes[id].filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.ToStore != 2 })
 	}
@@ -682,7 +682,7 @@ func TestALeaseAckGoesToTheLeaderOfItsTermAlone(t *testing.T) {
 	timestamp := func(to base.StoreID, m raftpb.Message) uint64 { return w.leaseAck(r, &m, to).Epoch }
 	good := raftpb.Message{Type: raftpb.MsgAppResp, To: 1, Term: term}
 	if got := timestamp(1, good); got != p.epoch || got == 0 {
-		t.Fatalf("stamp of %x, promised under %x", got, p.epoch)
+		t.Fatalf("lease ack of %x, promised under %x", got, p.epoch)
 	}
 	later, other, vote := good, good, good
 	later.Term++
@@ -695,14 +695,14 @@ func TestALeaseAckGoesToTheLeaderOfItsTermAlone(t *testing.T) {
 		"a vote":          timestamp(1, vote),
 	} {
 		if got != 0 {
-			t.Errorf("%s: stamp of %x", what, got)
+			t.Errorf("%s: lease ack of %x", what, got)
 		}
 	}
 	// What was to be said in the old term is no promise once raft has moved on.
 	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 1})})
 	two.passes()
 	if got := timestamp(1, good); got != 0 || r.grant.Load() != p {
-		t.Errorf("stamp of %x in term %d", got, c.termOf(two, 7))
+		t.Errorf("lease ack of %x in term %d", got, c.termOf(two, 7))
 	}
 }
 
@@ -719,7 +719,7 @@ func TestWhatKeepsALeaderAwake(t *testing.T) {
 				return &rw.leading.acks[i]
 			}
 		}
-		t.Fatal("no stamp")
+		t.Fatal("no lease ack")
 		return nil
 	}
 	if !rests() {
@@ -902,7 +902,7 @@ func TestACandidateThatNobodyAnswersAsksAgain(t *testing.T) {
 		c.tick()
 	}
 	if asked < campaignAttempts {
-		t.Fatalf("%d questions", asked)
+		t.Fatalf("%d requests", asked)
 	}
 }
 

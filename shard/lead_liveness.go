@@ -47,7 +47,7 @@ func (s *Store) Liveness(from base.StoreID, incarnation uint64, payload []byte) 
 }
 
 // PeerStores returns the other stores that have a replica of a shard of this store, ascending. This store exchanges
-// beats with them. It looks through the descriptors only if one has changed since the last call.
+// heartbeats with them. It looks through the descriptors only if one has changed since the last call.
 func (s *Store) PeerStores() []base.StoreID { return s.peerStores.list() }
 
 func (p *peerStores) list() []base.StoreID {
@@ -63,7 +63,7 @@ func (p *peerStores) list() []base.StoreID {
 	for _, r := range s.replicas.byShard {
 		d := r.desc.Load()
 		if d == nil {
-			continue // an uninitialised replica; its leader's store lists this one and sends beats
+			continue // an uninitialised replica; its leader's store lists this one and sends heartbeats
 		}
 		for i := range d.Replicas {
 			found[d.Replicas[i].Store] = true
@@ -135,7 +135,7 @@ func (s *Store) onReleased(from base.StoreID, items []liveness.Group) {
 }
 
 // leads is liveness.Hooks.Leads: it reports whether this store still leads a group in a term. The
-// answer for a removed follower is no. That follower may not know of its removal, and would wait in silence for as long
+// response for a removed follower is no. That follower may not know of its removal, and would wait in silence for as long
 // as the term lasts. A follower that the lease may still count must not get that answer, so leads goes by the
 // configuration of the lease, which may be behind the applied one.
 func (s *Store) leads(g liveness.Group) bool {

@@ -103,7 +103,7 @@ func TestWritesDuringATransferThatIsLostGoOnAfterwards(t *testing.T) {
 	c.until("the write", func() bool { return a.missing() == 0 })
 	ans, _ := a.of(req)
 	if _, ok := c.get(7, "k"); ok != (ans.Code == wire.OK) {
-		t.Fatalf("answer %s, value there: %t", ans.Code, ok)
+		t.Fatalf("response %s, value there: %t", ans.Code, ok)
 	}
 }
 
@@ -309,7 +309,7 @@ func TestAStoreWithAStalledDiskRefusesWritesAtOnce(t *testing.T) {
 	c.put(7, "b", "2")
 }
 
-// stall makes the disk of a store stand still, with a write of a shard under way, until the store has noticed.
+// stall makes the disk of a store stand still, with a write of a shard in flight, until the store has noticed.
 func (c *cluster) stall(n *testNode, write wire.Op, a *responses) (req uint64, release func()) {
 	release = c.holdSyncs(n)
 	req = c.write(n, write, a, time.Hour)
@@ -420,7 +420,7 @@ func TestWritesAtALeaderThatIsCutOffEndSoonAfterItStepsDown(t *testing.T) {
 	ticks := 0
 	for ; a.missing() > 0; ticks++ {
 		if ticks > 2*n.store.cfg.ElectionTick {
-			t.Fatalf("no answer %d ticks after it has stepped down", ticks)
+			t.Fatalf("no response %d ticks after it has stepped down", ticks)
 		}
 		c.tick()
 	}

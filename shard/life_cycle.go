@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// The life of a replica on a store, as its mark records it (rule I1):
+// The life cycle of a replica on a store, as its mark records it (rule I1):
 //
 //	absent --message--> uninitialised --snapshot, Create--> initialised --conf change, proof--> removed
 //	   \--------------------- snapshot, Create -------------/                the mark stays, ids below it never return
@@ -578,7 +578,7 @@ func (l *lifecycle) publishCreated(c *creation, st engine.ReplicaState) {
 	}
 	s.replicas.Unlock()
 	if stopped {
-		l.endBoundary(c.op, ErrStopping) // durable, but nobody runs it in this life
+		l.endBoundary(c.op, ErrStopping) // durable, but nobody runs it in this incarnation
 		return
 	}
 	s.metrics.created.Inc()
@@ -649,7 +649,7 @@ func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 		return nil, fmt.Errorf("load replica %s: %w", r, err)
 	}
 	log.SetSnapshot(r.offer)
-	_, rw.confEntry = log.Bounds() // entries of an earlier life may hold conf changes
+	_, rw.confEntry = log.Bounds() // entries of an earlier incarnation may hold conf changes
 	rw.keptCommit = st.Hard.Commit
 	rw.log = log
 	if st.Damage != "" {

@@ -219,7 +219,7 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 			t.Fatalf("replica %v, faults %v", r, n.faults)
 		}
 		if hs := r.worker.rn.BasicStatus().HardState; hs.Term != 6 || hs.Vote != 1 || hs.Commit != 0 {
-			t.Fatalf("life %d: hard state %+v", incarnation, hs)
+			t.Fatalf("incarnation %d: hard state %+v", incarnation, hs)
 		}
 	}
 	a := newResponses(t)
@@ -227,7 +227,7 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 	rd := c.readIndex(n, 9, a, 0)
 	for _, id := range []uint64{req, rd} {
 		if ans, ok := a.of(id); !ok || ans.Code != wire.ShardNotFound {
-			t.Fatalf("answer %v %t", ans.Code, ok)
+			t.Fatalf("response %v %t", ans.Code, ok)
 		}
 	}
 	o := op(wire.OpGet, 9, "a", "")
@@ -526,7 +526,7 @@ func TestMessagesForOtherReplicasOrFromStrangersAreDropped(t *testing.T) {
 	}
 }
 
-// Rule I7. Whoever parks a replica reads its HardState and writes over its state: what is still under way would be lost, or
+// Rule I7. Whoever parks a replica reads its HardState and writes over its state: what is still in flight would be lost, or
 // would come after it.
 func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
 	c := newLeaselessCluster(t, 3, nil)

@@ -190,7 +190,7 @@ func (s *Store) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
 //     its data for a person to decide.
 //   - A follower lacks entries that it has acknowledged in this term. Raft would send them again but go on counting
 //     the old acknowledgements, and so commit entries without a quorum. The leader steps down, so that everything is
-//     counted anew, and has the follower's store check the replica. A follower that lacks committed entries stops by
+//     counted again, and has the follower's store check the replica. A follower that lacks committed entries stops by
 //     itself. Both replicas are replaced.
 
 // diverged is the panic value that ends a step when a replica has writes that its shard lacks. The string is the reason.
@@ -233,7 +233,7 @@ func (w *worker) checkCommitted(r *replica, m *raftpb.Message) {
 }
 
 // contradicts returns why a snapshot cannot come from a log that continues what is applied here, or an empty string if
-// it can. Positions, stamps and sums only grow along a log.
+// it can. Positions, timestamps and sums only grow along a log.
 func (r *replica) contradicts(m *engine.SnapshotMeta) string {
 	d, st := r.desc.Load(), r.appliedState()
 	if d == nil || m.To != r.id || m.RaftTerm < r.lead.Load().term || m.Applied.Index < st.Index {
@@ -301,7 +301,7 @@ func (w *worker) forgotten(r *replica, m *raftpb.Message) bool {
 	}
 	match := uint64(0)
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
-		// Only an append right behind the last acknowledged entry proves it. Answers to others may be late ones.
+		// Only an append right behind the last acknowledged entry proves it. Responses to others may be late ones.
 		if id == m.From && m.Index == pr.Match && m.RejectHint < pr.Match && pr.State != tracker.StateSnapshot {
 			match = pr.Match
 		}
@@ -322,7 +322,7 @@ func (w *worker) forgotten(r *replica, m *raftpb.Message) bool {
 	w.out.send(r, &raftpb.Message{
 		Type: raftpb.MsgHeartbeat, From: m.To, To: m.From, Term: st.Term, Commit: min(match, r.commit.Load()),
 	})
-	// An answer of a later term ends the leadership, and with it all that this leader has counted.
+	// A response of a later term ends the leadership, and with it all that this leader has counted.
 	_ = rw.rn.Step(raftpb.Message{Type: raftpb.MsgAppResp, From: m.From, To: m.To, Term: st.Term + 1})
 	return true
 }

@@ -20,7 +20,7 @@ import (
 // Changes of members. Ask: the request goes to the leader's worker. Check: the worker checks it against the applied
 // descriptor and what the leader knows of the other replicas. Where a heartbeat may change the result, it checks again
 // for a few ticks. Propose: one conf change entry, whose context says what it does. Apply: decideChange decides about
-// it alike on every replica. Answer: once the change is applied here. A change of voters leaves the shard in a joint
+// it alike on every replica. Respond: once the change is applied here. A change of voters leaves the shard in a joint
 // configuration, which every leader ends by itself (tickJoint). If the leader crashes in between, nobody answers the
 // caller: the next descriptor shows whether the change happened.
 
@@ -75,7 +75,7 @@ const (
 	// maxPromoteLag is how many entries a learner may lack when it is promoted, and a voter that counts as caught up. A
 	// busy group has that many in flight. It is far less than what would stop commits while the replica fetches it.
 	maxPromoteLag = 1024
-	// changeHeartbeats is for how many heartbeats a change waits for answers of the other replicas before it is
+	// changeHeartbeats is for how many heartbeats a change waits for responses of the other replicas before it is
 	// refused.
 	changeHeartbeats = 3
 )
@@ -601,7 +601,7 @@ func (w *worker) sendOwnRemoval(r *replica, c *confResult) {
 // so all of them get the same next descriptor or refuse the change (I6, R8).
 type confContext struct {
 	confVer uint64 // of the descriptor that the change was made for
-	id      uint64 // finds the waiter; unique in one life of the proposing store
+	id      uint64 // finds the waiter; unique in one incarnation of the proposing store
 	ops     []confOp
 }
 

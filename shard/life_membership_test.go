@@ -218,7 +218,7 @@ func TestOfTwoChangesAtOnceOneIsRefused(t *testing.T) {
 	c.shapes(7, "5 next 5: 1v 2v 3v 4v")
 }
 
-// Raft turns a conf change that it does not like into an empty entry: the waiter must hear a definite answer.
+// Raft turns a conf change that it does not like into an empty entry: the waiter must hear a definite response.
 func TestAChangeThatRaftOrApplyRefusesIsDefinitelyNotDone(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
@@ -233,7 +233,7 @@ func TestAChangeThatRaftOrApplyRefusesIsDefinitelyNotDone(t *testing.T) {
 				t.Errorf("%s: %v, want %q", what, err, why)
 			}
 		default:
-			t.Errorf("%s: no answer", what)
+			t.Errorf("%s: no response", what)
 		}
 	}
 	expect("made for another descriptor",
@@ -243,7 +243,7 @@ func TestAChangeThatRaftOrApplyRefusesIsDefinitelyNotDone(t *testing.T) {
 	first := c.confChange(lead, 7, confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}})
 	lead.hold = false
 	if second := c.confChange(lead, 7, confContext{confVer: 2, ops: []confOp{{AddLearner, 5, 8}}}); len(first) != 1 {
-		t.Error("the first has no answer")
+		t.Error("the first has no response")
 	} else if err := <-first; err != nil {
 		t.Error(err)
 	} else if err := <-second; err != nil {
@@ -519,7 +519,7 @@ func TestInAGroupOfTwoTheLeaderLeavesWhateverMessageIsLost(t *testing.T) {
 					return m.Msg.Type != lost || seen != nth+1
 				})
 			})
-			c.change(c.nodes[1], 7, 0, demote(1)) // whose answer may be ambiguous
+			c.change(c.nodes[1], 7, 0, demote(1)) // whose response may be ambiguous
 			c.shapes(7, "3 next 3: 1l 2v")
 			c.until("the other leads", func() bool { n := c.leader(7); return n != nil && n.id == 2 })
 			c.put(7, "b", "2")
@@ -644,7 +644,7 @@ func TestNoShardStaysJointWhenItsLeadersDie(t *testing.T) {
 					t.Errorf("after %d messages: acknowledged and lost", after)
 				}
 			default:
-				t.Errorf("after %d messages: no answer", after)
+				t.Errorf("after %d messages: no response", after)
 			}
 		}
 	}

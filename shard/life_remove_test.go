@@ -113,7 +113,7 @@ func TestACrashBeforeTheRemovalIsDurableRemovesAgain(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.learner(7, 4)
 	n := c.nodes[4]
-	n.hold = true // apply and life stand still, the log goes on
+	n.hold = true // apply and the life cycle stand still, the log goes on
 	c.removed(7, 4)
 	c.ticks(5)
 	if n.store.replicas.lookup(7) == nil {
@@ -363,7 +363,7 @@ func TestRequestsAtARemovedReplicaAreAnswered(t *testing.T) {
 		t.Errorf("late: %s %t", ans.Code, ok)
 	}
 	if a.missing() > 0 {
-		t.Errorf("%d requests have no answer", a.missing())
+		t.Errorf("%d requests have no response", a.missing())
 	}
 	for _, used := range []int64{
 		n.store.used.inbox.Load(), n.store.used.queue.Load(), n.store.used.uncommitted.Load(), n.store.used.apply.Load(),
@@ -415,7 +415,7 @@ func TestARemovalDoesNotShowInReads(t *testing.T) {
 		c.drain()
 	}
 	if _, _, ok, err := n.eng.Get(base.UserKey([]byte("a")), nil); ok || err != nil || n.store.replicas.lookup(7) == nil {
-		t.Fatalf("the removal is not under way: %t, %v", ok, err)
+		t.Fatalf("the removal is not in progress: %t, %v", ok, err)
 	}
 	for _, code := range []wire.OpCode{wire.OpGet, wire.OpScan} {
 		if got := read(code); got != wire.NotLeader {
@@ -438,6 +438,6 @@ func TestAStopAnswersAtAReplacedReplica(t *testing.T) {
 	n.store.lifecycle.unpublish(n.store.replicas.lookup(7), engine.ReplicaMark{NextReplicaID: 5}, "for the test")
 	c.stop(n)
 	if a.missing() > 0 {
-		t.Fatalf("%d requests have no answer", a.missing())
+		t.Fatalf("%d requests have no response", a.missing())
 	}
 }

@@ -141,7 +141,7 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	index := m.Snapshot.Metadata.Index
 	for i := range f.sending {
 		if f.sending[i].To == to {
-			f.sending[i].term = m.Term // a snapshot of an earlier leadership is under way; its outcome answers this request too
+			f.sending[i].term = m.Term // a snapshot of an earlier leadership is in progress; its outcome answers this request too
 			return
 		}
 	}
@@ -280,8 +280,8 @@ func retryTicks(cfg *Config, err error) int {
 	return max(cfg.ElectionTick, int(min(wait, maxSnapshotWait)/cfg.Tick))
 }
 
-// snapshotResponseTicks shortens the ticks for which a leader still waits for a follower's response to an installed snapshot. Only a weak store
-// that the quorum can spare may take longer than an election timeout.
+// snapshotResponseTicks shortens the ticks for which a leader still waits for a follower's response to an installed snapshot. Only a
+// weak store that the quorum can spare may take longer than an election timeout.
 func (r *replica) snapshotResponseTicks(to base.ReplicaID, ticks int) int {
 	switch {
 	case r.worker.rn.Status().Progress[uint64(to)].State != tracker.StateSnapshot:

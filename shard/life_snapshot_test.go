@@ -818,7 +818,7 @@ func TestOtherShardsChangeWhileAnInstallationIsStuck(t *testing.T) {
 	}
 }
 
-// TestAStoreStopsBehindAnInstallation stops one while an ingest is under way: who waits for it is told what is on disk.
+// TestAStoreStopsBehindAnInstallation stops one while an ingest is in progress: who waits for it is told what is on disk.
 func TestAStoreStopsBehindAnInstallation(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	k := newStuckInstall(t)
@@ -840,7 +840,7 @@ func TestAStoreStopsBehindAnInstallation(t *testing.T) {
 	}
 }
 
-// persist repeats a step of a shard until it is not refused for a passing reason.
+// persist repeats a step of a shard until it is not refused for a transient reason.
 func (k *stuckInstall) persist(t *testing.T, what string, f func() error) {
 	t.Helper()
 	waitUntil(t, what, func() bool {

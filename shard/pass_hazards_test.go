@@ -73,7 +73,7 @@ func TestATransferIsAnsweredAlsoIfRaftPanicsBeforeIt(t *testing.T) {
 		t.Fatal("the forged heartbeat did not fault the replica")
 	}
 	if len(got) != 1 || got[0] == nil {
-		t.Fatalf("answers to the transfer: %v", got)
+		t.Fatalf("responses to the transfer: %v", got)
 	}
 }
 
@@ -234,7 +234,7 @@ func TestAskingAFaultedLeaderForProgressReturns(t *testing.T) {
 	c.until("a leader", func() bool { return c.leader(shard) != nil })
 	n := c.leader(shard)
 	r := n.store.replicas.lookup(shard)
-	// The question is taken by the very step in which raft panics.
+	// The request is taken by the very step in which raft panics.
 	n.store.call(r, func(*replica) { panic("as raft would") })
 	done := make(chan error, 1)
 	go func() {

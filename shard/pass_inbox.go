@@ -96,7 +96,7 @@ func (r *replica) refuse(m *raftwire.RaftMessage) string {
 }
 
 // wellFormed reports whether the entries of a message stand at the indexes that it names, and in no later term. Raft
-// trusts a message blindly: a gap would leave a hole in the log, and the group would never come to rest.
+// trusts a message blindly: a gap would leave a hole in the log, and the group would never become steady.
 func wellFormed(m *raftpb.Message) bool {
 	for i := range m.Entries {
 		if e := &m.Entries[i]; e.Index != m.Index+1+uint64(i) || e.Term == 0 || e.Term > m.Term {

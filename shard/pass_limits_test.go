@@ -191,7 +191,7 @@ func newBudgetCluster(t *testing.T, stores int, limits Limits) (c *cluster, lead
 	return c, c.nodes[1]
 }
 
-// flood sends rounds writes to every group of a store, without waiting for answers.
+// flood sends rounds writes to every group of a store, without waiting for responses.
 func (c *cluster) flood(n *testNode, rounds int, move func()) (a *responses, reqs []uint64) {
 	a = newResponses(c.t)
 	for range rounds {
@@ -244,7 +244,7 @@ func TestUncommittedWritesOfAllGroupsShareOneBudget(t *testing.T) {
 	c.net.Isolate(lead.id)
 	before := logBytes(lead)
 	a, reqs := c.flood(lead, 20, c.settle)
-	// Each group may have one entry of its own under way, and one write queued.
+	// Each group may have one entry of its own in flight, and one write queued.
 	if used := lead.store.used.uncommitted.Load(); used > budgetLimit+budgetGroups*budgetItem {
 		t.Errorf("%d uncommitted bytes under a limit of %d", used, budgetLimit)
 	}

@@ -70,7 +70,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 	}
 	if len(m.Entries) > 0 && r.sparesFull(r.storeOf(base.ReplicaID(m.To))) {
 		r.worker.restartFlow(m.To)
-		return // a full disk drops them; raft offers them again with each answer to a heartbeat
+		return // a full disk drops them; raft offers them again with each response to a heartbeat
 	}
 	if m.Type != raftpb.MsgApp || w.flows.offer(r, m) {
 		o.post(r, m)
@@ -97,7 +97,7 @@ func (o *outbox) post(r *replica, m *raftpb.Message) {
 }
 
 // dropSuperseded removes messages of one Ready that a later message to the same replica makes superfluous. This also
-// saves the answers to them. Raft expects messages to get lost, so nothing depends on the ones that are removed:
+// saves the responses to them. Raft expects messages to get lost, so nothing depends on the ones that are removed:
 //
 //   - An append without entries only tells the commit index. It is removed if a later append tells the same or a
 //     higher one. A leader that steps acknowledgements and proposals in one pass makes one of each for every follower.
@@ -145,7 +145,7 @@ func superseded(m *raftpb.Message, later []raftpb.Message) bool {
 }
 
 // Commit notices. When an acknowledgement commits an entry, raft tells each follower at once, by an append without
-// entries. After a lone write that costs two more messages, two answers, a pass at each follower and two passes at the
+// entries. After a lone write that costs two more messages, two responses, a pass at each follower and two passes at the
 // leader, although the next append will say the same. So such a notice is held for Config.CommitNotice, and dropped if
 // an append or heartbeat with the same or a higher commit index leaves for that follower in the meantime. A steady
 // leader on a busy worker holds its notices without a time limit, since a heartbeat follows its last write after the settle

@@ -5,11 +5,11 @@ import (
 )
 
 // Readies that overlap (rule R1; package overlap decides). A group is stepped in one of two ways. The whole step takes
-// everything, and needs a group without a write under way in a pass that may start a sync. Otherwise the group takes only
+// everything, and needs a group without a write in flight in a pass that may start a sync. Otherwise the group takes only
 // what replication consists of, and the rest waits for the end of a sync. So all that is rare (ticks, elections,
 // transfers, calls, snapshots, truncation, parking) finds the whole log durable.
 
-// overlaps reports whether groups are stepped while a sync is under way. That ends when a sync has lasted a tick, so
+// overlaps reports whether groups are stepped while a sync is in flight. That ends when a sync has lasted a tick, so
 // that a store with a stalled disk falls silent (L2).
 func (w *worker) overlaps() bool {
 	return !w.store.cfg.NoOverlap && w.now-w.syncMoved < w.store.cfg.Tick

@@ -144,7 +144,7 @@ func TestAFollowerAcknowledgesAndAppliesOnlyWhatItHasSynced(t *testing.T) {
 				c.settleBut(n)
 			}
 			if last, commit := r.lastIndexInLog(), r.commit.Load(); last != durable+2 || commit != last {
-				t.Fatalf("log up to %d, commit index %d: want two more Readies than %d under way", last, commit, durable)
+				t.Fatalf("log up to %d, commit index %d: want two more Readies than %d in flight", last, commit, durable)
 			}
 			if got := r.applied.Load(); got != durable || len(*sent) > 0 {
 				t.Fatalf("%d is durable; it has applied %d and sent %v", durable, got, *sent)
@@ -283,7 +283,7 @@ func TestWritesGatherBehindASync(t *testing.T) {
 				c.settleBut(lead)
 			}
 			if got := lead.store.workers[0].syncing; got != tc.syncs {
-				t.Errorf("%d syncs are under way, want %d", got, tc.syncs)
+				t.Errorf("%d syncs are in flight, want %d", got, tc.syncs)
 			}
 			release()
 			c.each(func(n *testNode) { n.filter(nil) })

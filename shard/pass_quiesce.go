@@ -12,7 +12,7 @@ import (
 //
 //	awake     It gets every tick. As a leader, it sends regular heartbeats.
 //	steady    It replicates writes without ticks or heartbeats. Its worker looks at it from time to time (pass_steady.go).
-//	quiesced  It costs no tick, no message and no processor time.
+//	quiesced  It costs no tick, no message and no CPU time.
 //
 // Any visit makes a quiesced replica steady. A replica wakes if it no longer meets the conditions for being steady, or for
 // an event that concerns all groups of a store (lead_liveness.go).

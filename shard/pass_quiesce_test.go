@@ -374,7 +374,7 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 }
 
 // An old message of its leader's comes after the word that it was removed: it follows that leader again, as far as it knows,
-// and only its own question can bring the truth to light.
+// and only its own request can bring the truth to light.
 func TestARemovedReplicaThatFollowsAnOldMessageWakesAgain(t *testing.T) {
 	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3, 4))
@@ -396,7 +396,7 @@ func TestARemovedReplicaThatFollowsAnOldMessageWakesAgain(t *testing.T) {
 func TestALeaderIsToldOfEachStoreThatTakesPart(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.untilAsleep(7)
-	// A whole lapse of one store, both ways: what it promised is over, so it has to promise anew.
+	// A whole lapse of one store, both ways: what it promised is over, so it has to promise again.
 	c.net.Isolate(3)
 	c.ticks(15)
 	c.net.HealAll()
@@ -508,7 +508,7 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 	}
 }
 
-// A leader may fall asleep right behind a heartbeat: if the answers made it send the next one, that would never end.
+// A leader may fall asleep right behind a heartbeat: if the responses made it send the next one, that would never end.
 // Rule V9.
 func TestAHeartbeatAndItsResponseWakeNoQuiescedReplica(t *testing.T) {
 	c, lead := liveShard(t, nil)
@@ -541,7 +541,7 @@ func TestAHeartbeatAndItsResponseWakeNoQuiescedReplica(t *testing.T) {
 		c.untilAsleep(7)
 	}
 	if *responses != 3 || others != 0 {
-		t.Fatalf("%d answers and %d other messages, want 3 and none", *responses, others)
+		t.Fatalf("%d responses and %d other messages, want 3 and none", *responses, others)
 	}
 }
 
@@ -549,7 +549,7 @@ func noSleep(cfg *Config) { cfg.NoSleep = true }
 
 func isHeartbeat(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat }
 
-// isQuiet reports whether every running replica of a shard rests.
+// isQuiet reports whether every running replica of a shard is steady or quiesced.
 func (c *cluster) isQuiet(shard base.ShardID) bool {
 	all := true
 	c.each(func(n *testNode) {
@@ -591,7 +591,7 @@ func TestAnIdleGroupThatMayNotSleepSendsFewHeartbeats(t *testing.T) {
 		})
 	}
 	if want := 2 * ticks / slowHeartbeatEvery; heartbeats < want-2 || heartbeats > want+2 || others > 0 {
-		t.Fatalf("%d beats and %d other messages in %d ticks, want about %d and none", heartbeats, others, ticks, want)
+		t.Fatalf("%d heartbeats and %d other messages in %d ticks, want about %d and none", heartbeats, others, ticks, want)
 	}
 	if got := c.termOf(lead, 7); got != term || c.leader(7) != lead {
 		t.Fatalf("term %d, was %d", got, term)
@@ -634,12 +634,12 @@ func TestAnEventMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 	lead.store.onSupport(3, 0, false)
 	lead.passes()
 	if *heartbeats == 0 {
-		t.Fatal("no beat")
+		t.Fatal("no heartbeat")
 	}
 	c.until("it rests", func() bool { return c.isQuiet(7) })
 }
 
-// Beats of many shards do not come in one burst.
+// Heartbeats of many shards do not come in one burst.
 func TestHeartbeatsOfGroupsThatAreSteadyAreSpread(t *testing.T) {
 	w := &worker{store: &Store{workers: make([]*worker, 1)}}
 	at := map[uint64]int{}
@@ -650,7 +650,7 @@ func TestHeartbeatsOfGroupsThatAreSteadyAreSpread(t *testing.T) {
 	}
 	for turn := range uint64(slowHeartbeatEvery) {
 		if at[turn] != 10 {
-			t.Fatalf("%d groups beat at tick %d of %d, want 10", at[turn], turn, slowHeartbeatEvery)
+			t.Fatalf("%d groups send heartbeats at tick %d of %d, want 10", at[turn], turn, slowHeartbeatEvery)
 		}
 	}
 }
@@ -685,7 +685,7 @@ func TestAnIgnoredVoteMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 		})})
 		c.ticks(4)
 		if *heartbeats == 0 {
-			t.Fatalf("turn %d: no beat, though somebody looks for a leader", turn)
+			t.Fatalf("turn %d: no heartbeat, though somebody looks for a leader", turn)
 		}
 	}
 }
@@ -719,7 +719,7 @@ func TestAGroupThatIsSteadyElectsAnotherLeaderWhenItsOwnIsGone(t *testing.T) {
 	c.until("they rest", func() bool { return c.isQuiet(7) })
 }
 
-// A leader that nobody supports does not rest on: raft finds that its quorum is gone.
+// A leader that nobody supports does not stay steady: raft finds that its quorum is gone.
 func TestALeaderThatIsSteadyStepsDownWhenItsQuorumIsGone(t *testing.T) {
 	c, lead := quietShard(t)
 	c.net.Isolate(1)
@@ -764,7 +764,7 @@ func TestAStoreWhoseReplicasAllSleepTicksHalfAsOften(t *testing.T) {
 		wg.Go(func() { s.tickLoop(ctx) })
 		watch := func(what string, wakes, ticks int64) {
 			t.Helper()
-			time.Sleep(time.Second) // whatever was under way
+			time.Sleep(time.Second) // whatever was in flight
 			synctest.Wait()
 			before, _ := clk.reads.Load(), ticked()
 			time.Sleep(10 * time.Second)

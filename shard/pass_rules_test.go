@@ -234,7 +234,7 @@ func stored(t *testing.T, n *testNode) (commit, applied uint64) {
 // Rule R4.
 func TestReadContextsAreNeverReused(t *testing.T) {
 	c := newLeaselessCluster(t, 3, nil)
-	seen := map[string]int{} // context -> life of the store that sent it
+	seen := map[string]int{} // context -> incarnation of the store that sent it
 	watch := func(n *testNode) {
 		incarnation := int(n.incarnation)
 		n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
@@ -248,7 +248,7 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 					t.Errorf("context %x of replica %s", m.Context, msgs[i].From)
 				}
 				if was, ok := seen[key]; ok && was != incarnation {
-					t.Errorf("context %x of life %d comes back in life %d", m.Context, was, incarnation)
+					t.Errorf("context %x of incarnation %d comes back in incarnation %d", m.Context, was, incarnation)
 				}
 				seen[key] = incarnation
 			}

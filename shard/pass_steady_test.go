@@ -248,7 +248,7 @@ func TestALostCommitNoticeThatAReadWaitsForIsRepeatedSoon(t *testing.T) {
 	}
 }
 
-// unheard is a Waiter that ignores its answers.
+// unheard is a Waiter that ignores its responses.
 type unheard struct{}
 
 func (unheard) Complete(uint64, wire.Response) {}

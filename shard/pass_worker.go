@@ -47,7 +47,7 @@ type worker struct {
 	passes       uint64
 	readies      int           // of the pass at hand
 	pass         *pass         // being built, nil until a group has something to sync
-	syncing      int           // passes whose sync is under way
+	syncing      int           // passes whose sync is in flight
 	syncMoved    time.Duration // when the oldest of them became the oldest
 	resumeAt     base.ShardID  // the next pass that may sync begins with it
 	gathering    bool          // the pass at hand starts no sync: new entries wait for a larger one
@@ -59,7 +59,7 @@ type worker struct {
 	logs         logCompactor
 	queue        wakeQueue
 	transfers    transfers
-	orphanLimit  int    // sweeps after which the writes of a lost leadership are answered, if no leader is known
+	orphanLimit  int    // checks for timeouts after which the writes of a lost leadership are answered, if no leader is known
 	turns        uint64 // ticks that were taken
 	strains      strains
 	holds        heldLeaders
@@ -480,7 +480,7 @@ func (w *worker) step(r *replica) {
 	r.worker.unusual = r.worker.unusual || in.rare != nil || in.campaign
 	seldom, campaign := in.takeRareLocked(), in.campaign
 	in.campaign = false
-	// They are kept in the replica, so that their callers get an answer even if raft panics below.
+	// They are kept in the replica, so that their callers get a response even if raft panics below.
 	r.worker.calls = append(r.worker.calls, seldom.calls...)
 	r.worker.asked = append(r.worker.asked, seldom.transfers...)
 	r.in.takeRequestsLocked(&r.worker)
@@ -562,7 +562,7 @@ func (w *worker) stepMessages(r *replica) {
 			continue
 		}
 		w.flows.noteResponse(r, &m.msg)
-		// Step fails only for an answer of a removed replica and for a refused proposal, and no proposals come this way.
+		// Step fails only for a response of a removed replica and for a refused proposal, and no proposals come this way.
 		_ = r.worker.rn.Step(m.msg)
 		if w.store.live != nil {
 			w.afterStep(r, m)
@@ -572,7 +572,7 @@ func (w *worker) stepMessages(r *replica) {
 }
 
 // ready takes the group's Ready, and reports whether it had one. What has to be written goes into the pass. The Ready is
-// finished at once, unless it is exclusive and a write of the group is under way (R1).
+// finished at once, unless it is exclusive and a write of the group is in flight (R1).
 func (w *worker) ready(r *replica) bool {
 	rw := &r.worker
 	if !rw.rn.HasReady() {

@@ -18,8 +18,8 @@ import (
 // alone, and one ingestion brings the rows and the applied state. A crash before that leaves the entry and its set, a crash
 // after it the rows.
 //
-// INVARIANT(staged): for each ingest entry with rows in a replica's log, the store has its set, or the shard's stamp has
-// reached its version. Stamps never fall, so in that case the entry is applied already or will be refused.
+// INVARIANT(staged): for each ingest entry with rows in a replica's log, the store has its set, or the shard's timestamp has
+// reached its version. Timestamps never fall, so in that case the entry is applied already or will be refused.
 // TestAnIngestionCommitsOnlyOnceAQuorumHasTheTables tests that the set comes before the entry, and
 // TestAllReplicasMayCrashBeforeTheyApplyAnIngestion tests that it is kept.
 
@@ -41,7 +41,7 @@ func TablesOf(shard base.ShardID, c *wire.Ingest) engine.TableSet {
 }
 
 // Ingest adds staged rows to a shard that this store leads, and returns once that is applied here. A command without rows
-// makes sure that the shard's stamp has reached its version, after which no set up to that version can be ingested. Errors
+// makes sure that the shard's timestamp has reached its version, after which no set up to that version can be ingested. Errors
 // are those of Split.
 func (s *Store) Ingest(ctx context.Context, shard base.ShardID, c *wire.Ingest) error {
 	if _, err := wire.DecodeIngest(c.Append(nil)); err != nil { // it would fault all replicas

@@ -167,7 +167,7 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 	s.replicas.Lock()
 	l.unpublishLocked(r, engine.ReplicaMark{NextReplicaID: engine.MergedAway})
 	ownLocked()
-	// No write behind the freeze had an effect or ever will, so requests that still wait get a definite answer.
+	// No write behind the freeze had an effect or ever will, so requests that still wait get a definite response.
 	response := wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, left.desc.Load())}
 	r.merged.Store(&response)
 	w := s.workerOf(r.shard)
@@ -221,7 +221,7 @@ type MergeOutcome = apply.MergeOutcome
 
 // MergeDecision returns what a local replica of L, the left-hand shard, knows of a merge for which R was frozen at L's
 // epoch. Only Pending and Unknown depend on how far the replica has applied; a leader knows most. If L itself was
-// merged away, the shard that took it in is asked. It returns a *NotFoundError if neither is here. If the question also says
+// merged away, the shard that took it in is asked. It returns a *NotFoundError if neither is here. If the request also says
 // where R begins, the replica of R's left neighbour can answer for merges that no replica remembers.
 func (s *Store) MergeDecision(q MergeOutcomeRequest) (MergeOutcome, error) {
 	return s.merges.decision(q)
@@ -523,13 +523,13 @@ type thawing struct {
 	id       uint64 // of the merge
 	term     uint64 // of the leadership
 	ticks    int    // since this leader knows of the freeze
-	wait     int    // ticks until the next question
-	asked    int    // questions so far
-	asking   bool   // one is under way
+	wait     int    // ticks until the next request
+	asked    int    // requests so far
+	asking   bool   // one is in flight
 	proposed bool   // a Thaw is
 }
 
-// askPause is the time between the first two questions of a leader. Each later pause is longer, up to maxAskPause.
+// askPause is the time between the first two requests of a leader. Each later pause is longer, up to maxAskPause.
 const (
 	askPause    = time.Second
 	maxAskPause = 5 * time.Second
@@ -546,7 +546,7 @@ func (m *merges) tickFrozen(r *replica, ticks int) {
 	cfg := &m.store.cfg
 	t := rw.leading.thaw
 	if t == nil || t.id != f.ID || t.term != rw.term {
-		// The first question waits, since a merge that goes well is over long before.
+		// The first request waits, since a merge that goes well is over long before.
 		t = &thawing{id: f.ID, term: rw.term, wait: ticksOf(cfg, askPause)}
 		rw.leading.thaw = t
 	}

@@ -41,7 +41,7 @@ func (a testAsker) AskMerge(q MergeOutcomeRequest, abort bool, done func(MergeOu
 			return
 		}
 		r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, cmd.Append,
-			func(*base.Descriptor, uint64, error) { done(apply.MergeUnknown) }) // the next question finds out
+			func(*base.Descriptor, uint64, error) { done(apply.MergeUnknown) }) // the next request finds out
 	})
 }
 

@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 )
 
-// Split. Ask: the leader checks epoch and keys, and that nothing else is under way. Propose: one boundary entry with
+// Split. Ask: the leader checks epoch and keys, and that nothing else is in progress. Propose: one boundary entry with
 // the complete command, which says what the left shard keeps and has the descriptors of the right-hand shards. Apply:
 // the replica halts at the entry (range_boundary.go), and the command is checked again against the descriptor, alike on every
 // replica. Commit: one synced batch with the left shard's new descriptor and applied state and the whole first state of
@@ -361,7 +361,7 @@ func (l *lifecycle) publishSplit(left *replica, made []half, leads bool, ownLock
 	}
 	s.replicas.Unlock()
 	if stopped {
-		return // durable, but nobody runs them in this life
+		return // durable, but nobody runs them in this incarnation
 	}
 	for i, r := range born {
 		s.metrics.created.Inc()

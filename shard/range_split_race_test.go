@@ -135,7 +135,7 @@ func TestASplitWaitsForItsTurn(t *testing.T) {
 	c.put(7, "x", "1")
 	var refused *BoundaryError
 
-	// A transfer under way.
+	// A transfer in progress.
 	lead := c.leader(7)
 	to := c.nodes[lead.id%3+1]
 	c.net.Isolate(to.id)
@@ -181,7 +181,7 @@ func TestASplitWhoseLeaderIsCutOffIsAmbiguous(t *testing.T) {
 			c.create(desc(7, "a", "z", 1, 2, 3))
 			c.put(7, "x", "1")
 			old := c.leader(7)
-			if reaches { // appends get through, their answers do not
+			if reaches { // appends get through, their responses do not
 				c.each(func(n *testNode) {
 					if n != old {
 						n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != old.id })
@@ -216,7 +216,7 @@ func TestASplitWhoseLeaderIsCutOffIsAmbiguous(t *testing.T) {
 	}
 }
 
-// TestAWriteBehindASplitIsSentOn: it is in the log already, with the version of before. The answer names both sides.
+// TestAWriteBehindASplitIsSentOn: it is in the log already, with the version of before. The response names both sides.
 func TestAWriteBehindASplitIsSentOn(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "a", "z", 1, 2, 3))

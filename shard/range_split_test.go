@@ -154,7 +154,7 @@ func TestResponsesToOldRoutesNameBothSides(t *testing.T) {
 	c.mustSplit(7, side(8, "m"), side(9, "s"))
 	shards := func(resp wire.Response) string {
 		if resp.Code != wire.EpochMismatch {
-			t.Fatalf("answer %s %s", resp.Code, resp.Payload)
+			t.Fatalf("response %s %s", resp.Code, resp.Payload)
 		}
 		ds, err := wire.DecodeDescriptors(resp.Payload)
 		if err != nil {
@@ -498,7 +498,7 @@ func TestAVoteAskedForDuringTheSplitIsGivenAfterIt(t *testing.T) {
 	n.lazy = false
 	c.drain()
 	if r := n.store.replicas.lookup(8); !r.uninitialised() || !r.worker.parked() {
-		t.Fatal("the split is not under way")
+		t.Fatal("the split is not in progress")
 	}
 	sent := n.sentBy()
 	n.store.Step([]raftwire.RaftMessage{vote(8, 2, 3, 2, 3, 60)})
@@ -623,7 +623,7 @@ func checkParts(t *testing.T, e *engine.Engine, states []engine.ReplicaState, vo
 			t.Fatalf("%s has the sessions %v", st.Shard, got)
 		}
 		if st.Applied.Timestamp < states[0].Applied.Timestamp {
-			t.Fatalf("%s is at stamp %d, its left side at %d", st.Shard, st.Applied.Timestamp, states[0].Applied.Timestamp)
+			t.Fatalf("%s is at timestamp %d, its left side at %d", st.Shard, st.Applied.Timestamp, states[0].Applied.Timestamp)
 		}
 		if i == 0 {
 			continue

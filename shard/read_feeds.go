@@ -19,7 +19,7 @@ import (
 )
 
 // What watches need of a store (docs/design/reads.md). Apply appends the changes of watched keys to their histories after its
-// commit, and before it publishes the stamp. So whoever takes a shard's position first and reads the history then has every
+// commit, and before it publishes the timestamp. So whoever takes a shard's position first and reads the history then has every
 // change up to that position, unless the history's floor says otherwise (N1). Replicas carry nothing for this.
 
 // historyLinger is how long the changes of a range are kept after its last watch, for a reader that comes back.
@@ -103,7 +103,7 @@ func (s *Store) History() *changelog.Log { return s.feeds.log }
 // OpenHistory has the store keep the changes of a span, also of replicas that come later. The caller closes the history.
 func (s *Store) OpenHistory(span wire.Span) *changelog.History {
 	return s.feeds.log.Open(span, func() (timestamps feed.Map[uint64]) {
-		// A batch that is under way may not have collected its changes.
+		// A batch that is in flight may not have collected its changes.
 		for _, aw := range s.appliers {
 			aw.await()
 		}
@@ -207,8 +207,8 @@ func (f Feed) Position() (feed.Position, error) {
 	return p, f.check()
 }
 
-// Skipped reports whether the replica knows that its keys have never been at a stamp, and returns the last one below it at
-// which they were. It covers the stamps up to that of an earlier call of Position.
+// Skipped reports whether the replica knows that its keys have never been at a timestamp, and returns the last one below it at
+// which they were. It covers the timestamps up to that of an earlier call of Position.
 func (f Feed) Skipped(timestamp uint64) (below uint64, skipped bool) {
 	return f.r.skips.Load().Find(timestamp)
 }
@@ -224,7 +224,7 @@ func (r *replica) announceSkips() {
 type Page struct {
 	End       []byte // it has looked at the keys below
 	Timestamp uint64 // of the shard at that moment
-	Removed   uint64 // no row was removed at a higher stamp
+	Removed   uint64 // no row was removed at a higher timestamp
 }
 
 // Rows calls visit for the rows of one moment, until that returns false or the work of one page is done. The event is valid
@@ -244,10 +244,10 @@ func (f Feed) Rows(visit func(*feed.Event) bool) (Page, error) {
 }
 
 // Past returns the oldest state of the keys from which the store has all their changes, or nil. It has the changes up to the
-// stamp of an earlier call of Position. The caller closes it.
+// timestamp of an earlier call of Position. The caller closes it.
 func (f Feed) Past() *changelog.Past { return f.r.store.feeds.log.Past(f.Span) }
 
-// PastRows is Rows for the rows of a Past. The page has no stamp.
+// PastRows is Rows for the rows of a Past. The page has no timestamp.
 func (f Feed) PastRows(past *changelog.Past, visit func(*feed.Event) bool) (Page, error) {
 	it, err := past.Rows.NewPage(f.Span.Start, f.Span.End, f.r.store.cfg.ScanWork)
 	if err != nil {

@@ -12,19 +12,19 @@ import (
 
 // Reads at a replica that does not lead (docs/design/reads.md#reads-at-followers). asks.read checks what the
 // caller believes of the shard. A read that accepts an old state is completed at once if the age of the state can be
-// proved. Otherwise all waiting reads of the replica share one question to the leader's store, and the questions of all
+// proved. Otherwise all waiting reads of the replica share one index request to the leader's store, and the requests of all
 // replicas travel together. The leader answers with its commit index, by its lease or by a round to the quorum, as for
 // its own reads. Once that index is applied here, the waiter is completed, and its owner calls Store.Read, which opens
 // the view and then checks descriptor, freeze and removal, as at the leader (V6).
 //
 // Why the index is enough: it is at least as high as that of every write of this shard that was acknowledged before the
-// question, and of every split, freeze and merge of it on which anybody has acted by then (V5). It does not matter
+// request, and of every split, freeze and merge of it on which anybody has acted by then (V5). It does not matter
 // whether this replica still is a member, since it has the same log.
 //
-// Proof of age. Suppose the leader has confirmed index i to a question that was asked at time t by this store's clock,
+// Proof of age. Suppose the leader has confirmed index i to a request that was sent at time t by this store's clock,
 // and i is applied here. Then the state holds every write that was acknowledged before t. A read that accepts an age d
 // may be served from it if now - t <= d, less the difference in rate between two clocks. Only the time before the
-// question counts, never the time of the answer. A heartbeat proves nothing: it may have been under way for any length
+// request counts, never the time of the response. A heartbeat proves nothing: it may have been in flight for any length
 // of time, and come from a former leader. The proof is in memory only and belongs to one replica object, so a restart
 // or a snapshot begins without one.
 
@@ -38,10 +38,10 @@ type IndexAsker interface {
 // followerReads is the state that a follower needs to serve reads.
 type followerReads struct {
 	sync.Mutex
-	ended     *wire.Response // answer to later reads once the replica has ended; nil before
-	open      *ask           // the question under way, nil if none is
-	next      []ReadRequest  // for the question after it
-	notBefore time.Duration  // until then no question is asked ahead of need
+	ended     *wire.Response // response to later reads once the replica has ended; nil before
+	open      *ask           // the index request in flight, nil if none is
+	next      []ReadRequest  // for the index request after it
+	notBefore time.Duration  // until then no request is sent ahead of need
 
 	fresh atomic.Pointer[freshness] // nil: nothing can be proved
 }
@@ -50,7 +50,7 @@ type followerReads struct {
 type ask struct {
 	r      *replica
 	at     time.Duration // on Clock.Boot, before it left
-	hinted bool          // it was sent again, to the leader that the first answer named
+	hinted bool          // it was sent again, to the leader that the first response named
 	reqs   []ReadRequest // guarded by followerReads; nil once somebody has taken them
 }
 
@@ -65,7 +65,7 @@ type confirmation struct {
 	at    time.Duration
 }
 
-// indexPause is for how long no question is asked ahead of need after one has failed.
+// indexPause is for how long no request is sent ahead of need after one has failed.
 const indexPause = 100 * time.Millisecond
 
 // within reports whether an age by one clock is at most d by any other clock. The rates of two clocks differ by up to 5
@@ -85,7 +85,7 @@ func (f *freshness) age(applied uint64, now time.Duration) (age time.Duration, o
 	return 0, false
 }
 
-// noteFresh records that the leader has confirmed an index to a question that was asked at the time at or later.
+// noteFresh records that the leader has confirmed an index to a request that was sent at the time at or later.
 func (f *followerReads) noteFresh(index uint64, at time.Duration, applied *atomic.Uint64) {
 	f.Lock()
 	defer f.Unlock()
@@ -168,7 +168,7 @@ func (k *asks) provesAge(r *replica, d, now time.Duration) bool {
 	return true
 }
 
-// ask queues a read until the leader has confirmed an index to a question that is asked from now on.
+// ask queues a read until the leader has confirmed an index to a request that is sent from now on.
 func (k *asks) ask(r *replica, req *ReadRequest, now time.Duration) {
 	req.Deadline = k.store.deadline(req.Deadline, now)
 	if resp, ok := r.countRead(); !ok {
@@ -191,14 +191,14 @@ func (k *asks) ask(r *replica, req *ReadRequest, now time.Duration) {
 	k.send(q)
 }
 
-// beginLocked makes one question for all waiting reads. followerReads is locked.
+// beginLocked makes one index request for all waiting reads. followerReads is locked.
 func (f *followerReads) beginLocked(r *replica) *ask {
 	q := &ask{r: r, at: r.store.clock.Boot(), reqs: f.next}
 	f.open, f.next = q, nil
 	return q
 }
 
-// send sends a question, if q is not nil. The caller holds no lock.
+// send sends an index request, if q is not nil. The caller holds no lock.
 func (k *asks) send(q *ask) {
 	if q == nil {
 		return
@@ -227,7 +227,7 @@ func (k *asks) sendTo(to base.StoreID, q *ask) {
 	})
 }
 
-// onResponse takes the outcome of a question.
+// onResponse takes the outcome of an index request.
 func (k *asks) onResponse(q *ask, resp wire.Response, err error) {
 	r := q.r
 	if err != nil {
@@ -235,7 +235,7 @@ func (k *asks) onResponse(q *ask, resp wire.Response, err error) {
 	}
 	k.store.metrics.indexAsks.WithLabelValues(resp.Code.String()).Inc()
 	if resp.Code == wire.OK {
-		r.followerReads.noteFresh(resp.Arg, q.at, &r.applied) // the answer counts even if nobody waits for it any more
+		r.followerReads.noteFresh(resp.Arg, q.at, &r.applied) // the response counts even if nobody waits for it any more
 		r.applyDeferred()
 	}
 	reqs := k.end(q, resp.Code != wire.OK)
@@ -253,7 +253,7 @@ func (k *asks) onResponse(q *ask, resp wire.Response, err error) {
 	r.awaitApplied(resp.Arg, reqs)
 }
 
-// end closes a question, asks the next one if reads wait for it, and returns the reads of this one.
+// end closes an index request, sends the next one if reads wait for it, and returns the reads of this one.
 func (k *asks) end(q *ask, failed bool) []ReadRequest {
 	r := q.r
 	r.followerReads.Lock()
@@ -274,7 +274,7 @@ func (k *asks) end(q *ask, failed bool) []ReadRequest {
 	return reqs
 }
 
-// forReader turns a leader's refusal into the answer for a reader at this store.
+// forReader turns a leader's refusal into the response for a reader at this store.
 func forReader(resp wire.Response) wire.Response {
 	switch resp.Code {
 	case wire.ShardNotFound: // there, not here
@@ -333,7 +333,7 @@ func (k *asks) watch(r *replica) {
 	k.mu.waiting[r] = struct{}{}
 }
 
-// tick gives up questions without an answer and reads past their deadline.
+// tick gives up index requests without a response and reads past their deadline.
 func (k *asks) tick() {
 	s := k.store
 	now := s.clock.Boot()

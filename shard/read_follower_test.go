@@ -9,7 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// asker carries questions for read indexes between the stores of a cluster: at once, or when the test lets them go.
+// asker carries requests for read indexes between the stores of a cluster: at once, or when the test lets them go.
 type asker struct {
 	c     *cluster
 	hold  bool
@@ -45,7 +45,7 @@ func (a *asker) AskIndex(
 	ask()
 }
 
-// release lets go of the questions that are held back.
+// release lets go of the requests that are held back.
 func (a *asker) release() {
 	held := a.held
 	a.held = nil
@@ -119,11 +119,11 @@ func TestFollowerReadsThatWaitTogetherShareOneRequest(t *testing.T) {
 	}
 	q.release()
 	if a.code(reqs[0]) != wire.OK || a.code(reqs[1]) != open {
-		t.Fatalf("after the first answer: %s, %s", a.code(reqs[0]), a.code(reqs[1]))
+		t.Fatalf("after the first response: %s, %s", a.code(reqs[0]), a.code(reqs[1]))
 	}
 	q.release()
 	if q.asked != 2 || a.missing() != 0 {
-		t.Errorf("%d questions, %d reads without an answer", q.asked, a.missing())
+		t.Errorf("%d requests, %d reads without a response", q.asked, a.missing())
 	}
 }
 
@@ -140,7 +140,7 @@ func TestARequestFollowsTheHintOfAStoreThatNoLongerLeads(t *testing.T) {
 	q.release()
 	q.release()
 	if a.code(req) != wire.OK || q.asked != 2 {
-		t.Errorf("%s after %d questions", a.code(req), q.asked)
+		t.Errorf("%s after %d requests", a.code(req), q.asked)
 	}
 }
 
@@ -156,11 +156,11 @@ func TestAFollowerReadWithoutAResponseOfTheLeaderEnds(t *testing.T) {
 	first, second := c.anyRead(c.nodes[2], 7, 1, 0, a), c.anyRead(c.nodes[2], 7, 1, 0, a)
 	c.ticks(11)
 	if a.code(first) != wire.TimedOut || a.code(second) != open {
-		t.Fatalf("after the time-out: %s, and %s for the next question", a.code(first), a.code(second))
+		t.Fatalf("after the time-out: %s, and %s for the next request", a.code(first), a.code(second))
 	}
 	q.release()
 	if a.code(second) != wire.OK {
-		t.Errorf("the question after one that was lost: %s", a.code(second))
+		t.Errorf("the request after one that was lost: %s", a.code(second))
 	}
 }
 
@@ -172,16 +172,16 @@ func TestAStaleReadIsServedWhileItsAgeIsProved(t *testing.T) {
 	a, f := newResponses(t), c.nodes[2]
 	const d = time.Second
 	if req := c.anyRead(f, 7, 1, d, a); a.code(req) != wire.OK || q.asked != 1 {
-		t.Fatalf("first: %s after %d questions", a.code(req), q.asked)
+		t.Fatalf("first: %s after %d requests", a.code(req), q.asked)
 	}
 	q.hold = true
 	c.pass(400 * time.Millisecond)
 	if req := c.anyRead(f, 7, 1, d, a); a.code(req) != wire.OK || q.asked != 1 {
-		t.Fatalf("at 400 ms: %s after %d questions", a.code(req), q.asked)
+		t.Fatalf("at 400 ms: %s after %d requests", a.code(req), q.asked)
 	}
 	c.pass(200 * time.Millisecond)
 	if req := c.anyRead(f, 7, 1, d, a); a.code(req) != wire.OK || q.asked != 2 {
-		t.Fatalf("at 600 ms: %s after %d questions, want one ahead of need", a.code(req), q.asked)
+		t.Fatalf("at 600 ms: %s after %d requests, want one ahead of need", a.code(req), q.asked)
 	}
 	c.pass(350 * time.Millisecond)
 	if req := c.anyRead(f, 7, 1, d, a); a.code(req) != wire.OK {
@@ -198,11 +198,11 @@ func TestAStaleReadIsServedWhileItsAgeIsProved(t *testing.T) {
 	q.release()
 	q.release()
 	if a.code(late) != wire.OK {
-		t.Fatalf("after an answer: %s", a.code(late))
+		t.Fatalf("after a response: %s", a.code(late))
 	}
 }
 
-// A question that was under way for long proves nothing about what happened meanwhile.
+// A request that was in flight for long proves nothing about what happened meanwhile.
 func TestAnAgeCountsFromTheRequestNotFromTheResponse(t *testing.T) {
 	c, q := newFollowers(t, 3)
 	c.create(desc(7, "", "", 1, 2, 3))
@@ -216,7 +216,7 @@ func TestAnAgeCountsFromTheRequestNotFromTheResponse(t *testing.T) {
 	}
 	c.pass(100 * time.Millisecond)
 	if req := c.anyRead(f, 7, 1, time.Second, a); a.code(req) != open {
-		t.Errorf("100 ms after the answer to a question of a second ago: %s", a.code(req))
+		t.Errorf("100 ms after the response to a request of a second ago: %s", a.code(req))
 	}
 	q.release()
 }
@@ -245,7 +245,7 @@ func TestAnIndexThatIsNotAppliedProvesNoAge(t *testing.T) {
 	f.lazy = false
 	c.settle()
 	if a.missing() != 0 || q.asked != 3 {
-		t.Errorf("%d reads without an answer, %d questions", a.missing(), q.asked)
+		t.Errorf("%d reads without a response, %d requests", a.missing(), q.asked)
 	}
 }
 
@@ -335,9 +335,9 @@ func TestReadsAtAFollowerThatEndsAreAnswered(t *testing.T) {
 	next := c.anyRead(c.nodes[2], 7, 1, 0, a)
 	c.stop(c.nodes[2])
 	if a.missing() != 0 || a.code(next) != wire.Unavailable {
-		t.Errorf("%d reads without an answer; %s", a.missing(), a.code(next))
+		t.Errorf("%d reads without a response; %s", a.missing(), a.code(next))
 	}
-	q.release() // an answer for a replica that is gone
+	q.release() // a response for a replica that is gone
 }
 
 func TestReadsAtFollowersAreBounded(t *testing.T) {
@@ -355,6 +355,6 @@ func TestReadsAtFollowersAreBounded(t *testing.T) {
 	q.release()
 	q.release()
 	if n := c.nodes[2].store.used.reads.Load(); a.missing() != 0 || n != 0 {
-		t.Errorf("%d reads without an answer, %d on the accounts", a.missing(), n)
+		t.Errorf("%d reads without a response, %d on the accounts", a.missing(), n)
 	}
 }

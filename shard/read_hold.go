@@ -29,12 +29,12 @@ import (
 const (
 	// MaxHold is the longest time for which a write waits, however many pauses overlap.
 	MaxHold = 500 * time.Millisecond
-	// coolDownFactor is how many times as long as it was held a shard rests (C4).
+	// coolDownFactor is how many times as long as it was held a shard cools down (C4).
 	coolDownFactor = 20
-	// maxCharged is the most of one hold that is paid for. A longer one has met a fault, and its full rest would outlast the
-	// deadline of the next try.
+	// maxCharged is the most of one hold that is paid for. A longer one has met a fault, and its full cool-down would outlast the
+	// deadline of the next attempt.
 	maxCharged = 200 * time.Millisecond
-	// coolDownCredit is the rest that a shard may owe before anybody waits, so that a second try can follow a first at once.
+	// coolDownCredit is the cool-down that a shard may owe before anybody waits, so that a second attempt can follow a first at once.
 	coolDownCredit = 2 * time.Second
 	// maxPostponed is how long a change of a shard waits before it keeps new reservations out. Reservations that overlap
 	// would otherwise postpone it for ever.
@@ -87,7 +87,7 @@ type postponedCalls struct {
 	calls []func(*replica)
 }
 
-// coolDown is the rest that a shard owes.
+// coolDown is the cool-down that a shard owes.
 type coolDown struct {
 	paid  time.Duration // pauses up to this time are charged
 	until time.Duration

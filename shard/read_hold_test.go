@@ -144,7 +144,7 @@ func TestAShardCoolsDownTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	second.end()
 	first.end()
 	if got, want := coolDown(), 20*(lead.Boot()-began)-coolDownCredit; got != want {
-		t.Errorf("rests for %s, want %s", got, want)
+		t.Errorf("cools down for %s, want %s", got, want)
 	}
 	c.until("the rest is over", func() bool { return coolDown() == 0 })
 
@@ -152,6 +152,6 @@ func TestAShardCoolsDownTwentyTimesAsLongAsItWasHeld(t *testing.T) {
 	c.ticks(6)
 	abandoned.end()
 	if coolDown() > 4*time.Second {
-		t.Errorf("after a hold that has reached its limit it rests for %s", coolDown())
+		t.Errorf("after a hold that has reached its limit it cools down for %s", coolDown())
 	}
 }

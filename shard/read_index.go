@@ -15,7 +15,7 @@ import (
 
 // Linearizable reads. ReadIndex checks a read first. At a leader whose lease holds, the present commit index is the
 // read index, and no message is needed. Otherwise the read is queued in the inbox, and all waiting reads of the group
-// share one question to the quorum. Once the quorum has answered, or the lease holds again, the reads wait until the
+// share one index request to the quorum. Once the quorum has answered, or the lease holds again, the reads wait until the
 // read index is applied here. Then the waiter is completed, and its owner calls Store.Read, which opens the view after
 // all of this (V6). ReadNow does all of it at once if there is nothing to wait for.
 
@@ -26,7 +26,7 @@ type readIndex struct {
 	reqs []ReadRequest
 }
 
-// maxIndexes is how many questions a group may have under way. While one travels, the next one collects reads.
+// maxIndexes is how many index requests a group may have in flight. While one travels, the next one collects reads.
 const maxIndexes = 2
 
 // contextSize is the size of a read index context: replica id, incarnation and counter. No context is ever used twice
@@ -90,7 +90,7 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 	keyScratch.Put(scratch)
 }
 
-// admitRead takes a read, or returns the answer that refuses it. queued is true if the worker has to look at the read.
+// admitRead takes a read, or returns the response that refuses it. queued is true if the worker has to look at the read.
 func (r *replica) admitRead(req *ReadRequest, now time.Duration) (resp wire.Response, queued, ok bool) {
 	index, leased := r.leaseIndex()
 	resp, ok = r.queueRead(req, now, leased)
@@ -188,7 +188,7 @@ func (r *replica) completeReads(reqs []ReadRequest, resp wire.Response) {
 }
 
 // askIndex asks the quorum once for all waiting reads. It waits until the leader has committed an entry of its own
-// term, since raft would keep the question in a queue of its own before that (R5).
+// term, since raft would keep the request in a queue of its own before that (R5).
 func (w *worker) askIndex(r *replica) {
 	rw := &r.worker
 	rw.unusual = true
@@ -222,7 +222,7 @@ func (w *worker) askIndex(r *replica) {
 	w.store.metrics.readIndexes.Inc()
 }
 
-// confirm takes the quorum's answer to a question.
+// confirm takes the quorum's response to an index request.
 func (w *worker) confirm(r *replica, rs *raft.ReadState) {
 	rw := &r.worker
 	for i := range rw.indexes {
@@ -241,7 +241,7 @@ func (w *worker) confirm(r *replica, rs *raft.ReadState) {
 		r.awaitApplied(rs.Index, reqs)
 		return
 	}
-	// The question was asked in an earlier leadership, and its reads have been refused.
+	// The request was sent in an earlier leadership, and its reads have been refused.
 }
 
 // awaitApplied completes reads once the index is applied, which may be at once.
@@ -331,8 +331,8 @@ func (r *replica) readyReads(reqs []ReadRequest) {
 	r.completeReads(reqs, wire.Response{Code: wire.OK})
 }
 
-// refuseReads answers the reads whose index is not known yet: those that are queued, and those whose question a former
-// leader has asked (R5). Confirmed reads stay valid and only wait for apply.
+// refuseReads answers the reads whose index is not known yet: those that are queued, and those whose request a former
+// leader has sent (R5). Confirmed reads stay valid and only wait for apply.
 func (r *replica) refuseReads(resp wire.Response) {
 	rw := &r.worker
 	reads := rw.reads
@@ -362,7 +362,7 @@ func (w *worker) timeOutReads(r *replica) {
 	rw := &r.worker
 	rw.reads = r.expireReads(rw.reads, w.now)
 	for i := range rw.indexes {
-		// A question without reads stays in the list: raft keeps it too, and it counts against maxIndexes.
+		// A request without reads stays in the list: raft keeps it too, and it counts against maxIndexes.
 		rw.indexes[i].reqs = r.expireReads(rw.indexes[i].reqs, w.now)
 	}
 	r.timeOutWaiting(w.now)

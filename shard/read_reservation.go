@@ -64,8 +64,8 @@ func (res *Reservation) shareOf(w *worker) *reservedShare {
 }
 
 // Add reserves the shards of spans that this store leads, except those that are splitting, merging or changing their leader. It
-// returns them, and how long the caller has to let them rest before Pause (C4). A shard with unapplied commits has only its Desc,
-// and Pause returns the rest. Add may be repeated, but adds nothing after Pause.
+// returns them, and how long the caller has to let them cool down before Pause (C4). A shard with unapplied commits has only its Desc,
+// and Pause returns the cool-down. Add may be repeated, but adds nothing after Pause.
 func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard, time.Duration, error) {
 	replicas := res.store.holds.leadersOf(spans)
 	if len(replicas) == 0 {

@@ -22,8 +22,8 @@ import (
 // maxScanBytes is the most that a client may ask for in one page, keys and values.
 const maxScanBytes = 4 << 20
 
-// Read appends the whole encoded answer of a Get or Scan to buf. It reads what is applied here. For a linearizable
-// read, ReadIndex must have completed with OK before. After an answer with wire.FlagLocked, AwaitLocks says when to
+// Read appends the whole encoded response of a Get or Scan to buf. It reads what is applied here. For a linearizable
+// read, ReadIndex must have completed with OK before. After a response with wire.FlagLocked, AwaitLocks says when to
 // read again.
 func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, false) }
 
@@ -106,7 +106,7 @@ func (r *replica) beginRead() timed {
 	return timed{start: r.store.clock.Boot()}
 }
 
-// endRead counts a read. answer is the whole encoded answer.
+// endRead counts a read. response is the whole encoded response.
 func (r *replica) endRead(t timed, op *wire.Op, response []byte) {
 	l := &r.load
 	l.CountResponse(len(response))
@@ -139,7 +139,7 @@ type found struct {
 	err           error
 }
 
-// readRows appends the answer to a valid Get or page.
+// readRows appends the response to a valid Get or page.
 func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, early bool) []byte {
 	at, epoch := len(buf), r.desc.Load().Epoch.Version
 	f := found{out: append(buf, make([]byte, wire.ResponseHeaderSize)...), start: at + wire.ResponseHeaderSize}
@@ -266,7 +266,7 @@ func (r *replica) checkView(op *wire.Op, epoch uint64, err error) (refusal wire.
 	return textResponse(wire.Failed, "read: "+err.Error()), false
 }
 
-// removedFrom returns a stamp above which no row was removed that a read could have found (T9). The read has already opened its view.
+// removedFrom returns a timestamp above which no row was removed that a read could have found (T9). The read has already opened its view.
 func (r *replica) removedFrom(op *wire.Op, f *found) uint64 {
 	removed := r.removed.Load()
 	hasRow := op.Code == wire.OpGet && f.Code == wire.OK // its version shows by itself whether the row was removed
@@ -279,7 +279,7 @@ func (r *replica) removedFrom(op *wire.Op, f *found) uint64 {
 	return min(removed, r.store.feeds.log.Removed(f.span(op)))
 }
 
-// historyLost is the answer to a read whose rows have changed and are no longer kept (T13).
+// historyLost is the response to a read whose rows have changed and are no longer kept (T13).
 func (s *Store) historyLost(op *wire.Op, version uint64) wire.Response {
 	if op.Past == wire.ReadLatest { // a write has just overtaken it, and a later version will do
 		return wire.Response{Code: wire.Busy, Arg: 1, Payload: []byte("the rows keep changing")}
@@ -289,7 +289,7 @@ func (s *Store) historyLost(op *wire.Op, version uint64) wire.Response {
 	return wire.Response{Code: wire.ConditionFailed, Arg: uint64(cause)}
 }
 
-// readDeparted appends the answer to a read of the past of keys that the store has given up.
+// readDeparted appends the response to a read of the past of keys that the store has given up.
 func (s *Store) readDeparted(op *wire.Op, buf []byte) []byte {
 	departed := func() bool { return s.feeds.log.Departed(op.Span(), op.At, isReverse(op)) }
 	if op.Validate() != nil || !departed() {
@@ -434,7 +434,7 @@ func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, mor
 			if !p.keysOnly {
 				row.Value = it.Value()
 			}
-			n := row.Size() // with its header, or a page of many short keys would outgrow an answer
+			n := row.Size() // with its header, or a page of many short keys would outgrow a response
 			if (used > 0 || op.Capped) && used+n > p.size {
 				return buf, true, nil, nil
 			}

@@ -54,11 +54,11 @@ type replica struct {
 	faulted    atomic.Pointer[faultCause]    // set once
 	frozen     atomic.Pointer[engine.Freeze] // nil: the shard is not frozen
 	frozenAt   atomic.Int64                  // Clock.Boot at which this object learned of the freeze
-	merged     atomic.Pointer[wire.Response] // answer to waiting requests once the shard is merged away; set once
+	merged     atomic.Pointer[wire.Response] // response to waiting requests once the shard is merged away; set once
 	grant      atomic.Pointer[leaseGrant]    // to the leader that it follows; nil: none; written by its worker
 	lease      atomic.Pointer[lease]         // of this leader; nil: none
-	removed    atomic.Uint64                 // no row was removed at a higher stamp; stored before the removal shows
-	skips      atomic.Pointer[apply.Skips]   // stamps that the shard never had; stored before a higher one shows
+	removed    atomic.Uint64                 // no row was removed at a higher timestamp; stored before the removal shows
+	skips      atomic.Pointer[apply.Skips]   // timestamps that the shard never had; stored before a higher one shows
 	restoring  atomic.Pointer[restoringKeys] // the keys that clients must not read; nil: none
 	followed   atomic.Pointer[wire.Span]     // the keys for which the cluster is a standby; nil: none
 	silent     atomic.Int64                  // ticks since the last word from a leader, or since this one led
@@ -259,14 +259,14 @@ func (r *replica) openRaft(applied uint64) (err error) {
 		Applied:                  applied,
 		MaxSizePerMsg:            cfg.MaxSizePerMsg,
 		MaxCommittedSizePerReady: maxCommittedPerReady,
-		// Only a safeguard: propose keeps to GroupUncommitted itself, and gives clients a better answer than raft's error.
+		// Only a safeguard: propose keeps to GroupUncommitted itself, and gives clients a better response than raft's error.
 		MaxUncommittedEntriesSize: uint64(cfg.Limits.GroupUncommitted) * 2,
 		MaxInflightMsgs:           cfg.MaxInflightMsgs,
 		CheckQuorum:               true,
 		PreVote:                   true,
 		ReadOnlyOption:            raft.ReadOnlySafe,
 		Logger:                    raftLogger{Replica: r},
-		DisableProposalForwarding: true, // R11: stamps are the leader's
+		DisableProposalForwarding: true, // R11: timestamps are the leader's
 	})
 	return err
 }
@@ -274,7 +274,7 @@ func (r *replica) openRaft(applied uint64) (err error) {
 // maxCommittedPerReady is the most that one Ready reads from the log for apply, in bytes.
 const maxCommittedPerReady = 2 << 20
 
-// notLeader is the answer that sends a client to the leader. If that leader is lost, the election of the next becomes urgent.
+// notLeader is the response that sends a client to the leader. If that leader is lost, the election of the next becomes urgent.
 func (r *replica) notLeader() wire.Response {
 	resp := wire.Response{Code: wire.NotLeader}
 	down := r.wantLeader()
@@ -284,7 +284,7 @@ func (r *replica) notLeader() wire.Response {
 	return resp
 }
 
-// epochMismatch is the answer to a client with an outdated route to [lo, hi), or to the key lo if hi is empty.
+// epochMismatch is the response to a client with an outdated route to [lo, hi), or to the key lo if hi is empty.
 func (r *replica) epochMismatch(lo, hi []byte) wire.Response {
 	return wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, r.store.routes(r, lo, hi)...)}
 }

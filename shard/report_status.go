@@ -57,7 +57,7 @@ type Status struct {
 	FirstIndex  uint64
 	LastIndex   uint64
 	LogBytes    uint64
-	Timestamp   uint64 // highest version stamp applied
+	Timestamp   uint64 // highest timestamp applied
 	Conf        raftpb.ConfState
 	QueuedBytes int64 // writes not proposed
 	ApplyBytes  int64 // committed entries handed to apply
@@ -382,7 +382,7 @@ func (s *Store) countReplicas() (c Census) {
 	return c
 }
 
-// Promises returns how many synced steps with votes, terms or log entries this life of the store has begun. While the
+// Promises returns how many synced steps with votes, terms or log entries this incarnation of the store has begun. While the
 // number stands still, a copy of the data directory has everything that others may count on.
 func (s *Store) Promises() uint64 { return s.syncedSteps.Load() }
 

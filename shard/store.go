@@ -48,7 +48,7 @@ type Store struct {
 	suspects   suspects
 	sweeper    sweeper
 
-	asks             asks          // questions for read indexes
+	asks             asks          // requests for read indexes
 	quiescedReplicas atomic.Int64  // their number
 	leaseReads       atomic.Uint64 // answered by ReadNow
 
@@ -193,7 +193,7 @@ func (s *Store) tickLoop(ctx context.Context) {
 // idleRate is the number of ticks of which one wakes a worker whose replicas are all quiesced.
 const idleRate = 10
 
-// idleStep is the time between two ticks of a store whose replicas are all quiesced. It is the time between the beats
+// idleStep is the time between two ticks of a store whose replicas are all quiesced. It is the time between the heartbeats
 // of store liveness, so that both wake the process together.
 func (s *Store) idleStep() time.Duration {
 	if s.live != nil && s.live.Interval() > s.cfg.Tick {
@@ -298,12 +298,12 @@ func (s *Store) deadline(d, now time.Duration) time.Duration {
 	return d
 }
 
-// maxMismatchDescs is the most descriptors that an answer carries. A client asks piece by piece for a range that was
+// maxMismatchDescs is the most descriptors that a response carries. A client asks piece by piece for a range that was
 // split into more shards.
 const maxMismatchDescs = 64
 
-// absent is the answer for a shard without a replica here. If other shards here own a part of [lo, hi), or the key lo,
-// the shard was merged into one of them or was split off here. The answer names them, so that the client can ask them
+// absent is the response for a shard without a replica here. If other shards here own a part of [lo, hi), or the key lo,
+// the shard was merged into one of them or was split off here. The response names them, so that the client can ask them
 // instead.
 func (s *Store) absent(lo, hi []byte) wire.Response {
 	s.metrics.refused(wire.ShardNotFound)

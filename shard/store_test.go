@@ -149,11 +149,11 @@ func TestRefusalsAreDefiniteAndNameTheWayOut(t *testing.T) {
 		t.Fatalf("%d faults", n)
 	}
 	if a.missing() != 0 {
-		t.Fatal("requests without an answer")
+		t.Fatal("requests without a response")
 	}
 }
 
-// single waits for one answer.
+// single waits for one response.
 type single chan wire.Response
 
 func (s single) Complete(_ uint64, resp wire.Response) { s <- resp }
@@ -239,7 +239,7 @@ func afterRedirection(at int, resp wire.Response) int {
 	return at + 1
 }
 
-// do sends a write to whoever leads, until it has an answer that is not a redirection.
+// do sends a write to whoever leads, until it has a response that is not a redirection.
 func (run *running) do(o wire.Op) wire.Response {
 	at := int(o.Shard)
 	for {
@@ -343,7 +343,7 @@ func TestScansArePagedBoundedAndCheckedAgainstTheRange(t *testing.T) {
 		o.Value, o.Arg, o.Flags, o.Req = base.UserKey([]byte(hi)), wire.ScanArg(rows, bytes), flags, 42
 		var resp wire.Response
 		if rest, err := wire.DecodeResponse(s.Read(&o, []byte("before"))[6:], &resp); err != nil || len(rest) > 0 {
-			t.Fatalf("%v, %d bytes behind the answer", err, len(rest))
+			t.Fatalf("%v, %d bytes behind the response", err, len(rest))
 		}
 		var out []wire.Row
 		for b := resp.Payload; resp.Code == wire.OK && len(b) > 0; {

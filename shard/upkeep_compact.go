@@ -145,7 +145,7 @@ func (c *logCompactor) truncationFor(r *replica, budget uint64, spare bool) (fir
 	limit := c.mayTruncate(r, first, last, bytes, budget, spare)
 	at, known := rw.history.at(to)
 	if !known && bytes > 2*budget {
-		// The configurations within the log of an earlier life are not known, only the one at its end.
+		// The configurations within the log of an earlier incarnation are not known, only the one at its end.
 		to, at = rw.history.first()
 	} else if !known {
 		return 0, 0, nil
@@ -216,7 +216,7 @@ func (c *logCompactor) mayTruncate(r *replica, first, last, bytes, budget uint64
 			limit = min(limit, first-1)
 			return
 		case spare && pr.State == tracker.StateProbe && has+1 < first && pr.Next >= first:
-			has = pr.Next - 1 // its snapshot has been installed, its answer is on its way
+			has = pr.Next - 1 // its snapshot has been installed, its response is on its way
 		case !spare && pr.State == tracker.StateProbe:
 			has = max(has, pr.Next-1) // what raft believes it to have; below Match it knows
 		}

@@ -436,7 +436,7 @@ func TestATruncationKeepsTheConfigurationAtItsIndex(t *testing.T) {
 			}
 			confs[st.Truncated.Conf.String()]++
 		})
-		if i == 20 { // what an earlier life knew is not known any more
+		if i == 20 { // what an earlier incarnation knew is not known any more
 			c.crash(c.nodes[2], 100)
 			c.start(c.nodes[2])
 			c.until("a leader", func() bool { return c.leader(7) != nil })

@@ -112,7 +112,7 @@ type waiterFunc func(wire.Response)
 // Complete implements Waiter.
 func (f waiterFunc) Complete(_ uint64, resp wire.Response) { f(resp) }
 
-// awaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too.
+// awaitExpiry is AwaitLocks for a read whose response has wire.FlagDue too.
 func (s *Store) awaitExpiry(op *wire.Op, due *wire.Response, req ReadRequest) {
 	done := func(resp wire.Response) {
 		if resp.Req = req.Req; resp.Code == wire.Ambiguous {
@@ -181,7 +181,7 @@ func (p *passes) await(n int) {
 }
 
 // startPass runs a first pass over [from, to). It ends after the earlier ones, so that the second pass repeats nothing that is
-// still under way.
+// still in flight.
 func (w *sweeper) startPass(ctx context.Context, from, to uint64, earlier passes) <-chan struct{} {
 	done := make(chan struct{})
 	go func() {
@@ -267,7 +267,7 @@ func (w *sweeper) byLeader(entries []engine.Expiring) map[*replica][]engine.Expi
 	return out
 }
 
-// round has the rows removed that leaders here have, and waits for that. It has one Expire under way for each shard, and
+// round has the rows removed that leaders here have, and waits for that. It has one Expire in flight for each shard, and
 // one that fails leaves its rows to the second pass.
 func (w *sweeper) round(ctx context.Context, groups map[*replica][]engine.Expiring, recheck bool) error {
 	if recheck {

@@ -29,7 +29,7 @@ func TestALeaderShortOfSpaceRefusesWhatAddsBytesAndServesTheRest(t *testing.T) {
 		c.until("the answer", func() bool { return a.missing() == 0 })
 		ans, _ := a.of(req)
 		if ans.Code == wire.DiskFull && !strings.Contains(string(ans.Payload), "space") {
-			t.Errorf("the answer does not say why: %q", ans.Payload)
+			t.Errorf("the response does not say why: %q", ans.Payload)
 		}
 		return ans.Code
 	}
@@ -218,7 +218,7 @@ var fullShards = []base.ShardID{7, 8, 9}
 
 func keyOf(id base.ShardID, name string) string { return string(rune('a'+id-7)) + name }
 
-// ask sends a write to the leader of a shard until that is one, and returns the answer.
+// ask sends a write to the leader of a shard until that is one, and returns the response.
 func (c *cluster) ask(code wire.OpCode, id base.ShardID, key, value string) wire.Response {
 	c.t.Helper()
 	for range 100 {
@@ -248,7 +248,7 @@ func TestWithTwoFullDisksOfThreeOnlyWritesThatAddBytesStop(t *testing.T) {
 		c.nodes[id].store.SetSpace(engine.SpaceCritical, 0)
 	}
 	c.tick()
-	c.tick() // the beats tell everybody
+	c.tick() // the heartbeats tell everybody
 	served := func(when string) {
 		t.Helper()
 		for _, id := range fullShards {

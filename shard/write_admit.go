@@ -20,7 +20,7 @@ import (
 )
 
 // Admission of writes (docs/design/write-path.md). Sample: after each flush, and steadily while compactions are behind, the
-// controller gives the rate that this store takes from each leader. Tell: the beats of store liveness carry it to the other
+// controller gives the rate that this store takes from each leader. Tell: the heartbeats of store liveness carry it to the other
 // stores. Hold: a leader lets a write wait until every store of its shard has room for it. Release: the write goes through
 // Write's checks again. Nothing that waits is in a log, so a crash loses only the request, and every refusal is definite.
 //
@@ -39,7 +39,7 @@ const (
 	// maxPrepareWait is when a Prepare goes on although its turn has not come; later writes wait for its bytes instead. The
 	// other parts of its batch hold their locks meanwhile, and have it aborted after a second.
 	maxPrepareWait = 250 * time.Millisecond
-	// limitHeartbeats is after how many missed beats the limit of another store lapses, and limitLifetime the least time for that.
+	// limitHeartbeats is after how many missed heartbeats the limit of another store lapses, and limitLifetime the least time for that.
 	limitHeartbeats = 4
 	limitLifetime   = 3 * time.Second
 )
@@ -78,7 +78,7 @@ type Admission struct {
 type admissions struct {
 	store   *Store
 	backlog func() (engine.Backlog, bool) // the engine's; tests have their own
-	wake    chan struct{}                 // capacity 1: the loop has to set its timer anew
+	wake    chan struct{}                 // capacity 1: the loop has to set its timer again
 
 	limiting atomic.Bool   // there is a limit, or a write waits
 	written  atomic.Uint64 // bytes of entries applied
@@ -166,7 +166,7 @@ func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now tim
 	return g.holdBack(r, req, now)
 }
 
-// behind is the answer to a write that would wait too long for the write rate limit of a store.
+// behind is the response to a write that would wait too long for the write rate limit of a store.
 func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Duration) wire.Response {
 	ms := uint64(max(wait/4/time.Millisecond, busyStoreMs))
 	if slowest == 0 {

@@ -186,7 +186,7 @@ type applyWorker struct {
 	busy  ctxutil.Mutex // held from the first entry of a batch until it is published
 }
 
-// await returns once the batch that is under way is published. Any goroutine may call it.
+// await returns once the batch that is in flight is published. Any goroutine may call it.
 func (aw *applyWorker) await() {
 	aw.busy.Lock()
 	defer aw.busy.Unlock()
@@ -397,7 +397,7 @@ func (run *applyRun) reset() {
 	}
 }
 
-// onResponse keeps the answer of an operation until the batch is committed, if somebody waits for it.
+// onResponse keeps the response of an operation until the batch is committed, if somebody waits for it.
 func (run *applyRun) onResponse(ent, op int, _ uint64, resp wire.Response) {
 	index := run.ents[ent].Index
 	for run.next < len(run.waits) && run.waits[run.next].index < index {

@@ -58,7 +58,7 @@ func TestWhatReadsOrIsLargeGoesToTheApplyWorkers(t *testing.T) {
 			}
 			c.settled()
 			if a.missing() > 0 {
-				t.Fatalf("%d writes have no answer", a.missing())
+				t.Fatalf("%d writes have no response", a.missing())
 			}
 			c.everywhere(7, "a", "2")
 		})

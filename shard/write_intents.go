@@ -50,7 +50,7 @@ func (in *Intent) Version() uint64 { return in.lock.Version() }
 func (in *Intent) Release() { in.lock.Release() }
 
 // Commit proposes the batch within a timeout, and unlocks its keys once it is decided. The batch is refused with Sealed unless its version
-// is above floor. The channel receives one of the answers of Store.Write, which may take longer than the timeout.
+// is above floor. The channel receives one of the responses of Store.Write, which may take longer than the timeout.
 func (in *Intent) Commit(floor uint64, timeout time.Duration) <-chan wire.Response {
 	if in.Version() <= floor {
 		in.Complete(0, wire.Response{Code: wire.Sealed})

@@ -46,7 +46,7 @@ func (h *host) Applied() isolation.Applied {
 	return isolation.Applied{Timestamp: st.Timestamp, Term: st.Term, OpenIntent: st.Atomic.OpenIntent}
 }
 
-// queueWrite sends a write on to the inbox once no lock is in its way, or returns the answer that ends it.
+// queueWrite sends a write on to the inbox once no lock is in its way, or returns the response that ends it.
 func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Response, bool) {
 	if least := op.LeastVersion(); least != 0 {
 		r.isolation.RaiseFloor(least) // so that the entry shows every store how high its versions are (T12)
@@ -72,7 +72,7 @@ func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 // locks tracks which replicas have two-phase commit records.
 type locks struct {
 	sessions *apply.SessionCache
-	bytes    atomic.Int64  // of all part records
+	bytes    atomic.Int64  // of all participant records
 	appeared chan struct{} // capacity 1
 	standbys atomic.Int64  // replicas with followed keys
 	shared   isolation.Store
@@ -118,7 +118,7 @@ func (l *locks) publish(r *replica) bool {
 	return changed
 }
 
-// load reads the parts of a new replica and the entries that it has yet to apply, before it serves.
+// load reads the participants of a new replica and the entries that it has yet to apply, before it serves.
 func (l *locks) load(r *replica) error {
 	if r.machine == nil {
 		return nil
@@ -138,7 +138,7 @@ func (l *locks) load(r *replica) error {
 	return nil
 }
 
-// countParticipants notes how many bytes of part records a replica has now.
+// countParticipants notes how many bytes of participant records a replica has now.
 func (l *locks) countParticipants(r *replica) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -155,7 +155,7 @@ func (l *locks) countParticipants(r *replica) {
 	ctxutil.Poke(l.appeared)
 }
 
-// close ends the waits at a replica that is disposed of. Its table stays for reads that are under way.
+// close ends the waits at a replica that is disposed of. Its table stays for reads that are in flight.
 func (l *locks) close(r *replica) {
 	r.isolation.Close()
 	r.setFollowed(engine.ClosedSpan{})
@@ -171,7 +171,7 @@ type ShardParticipants struct {
 	Waiters []LockWaiter
 }
 
-// Participants returns the replicas that have part records, by shard. It wakes none.
+// Participants returns the replicas that have participant records, by shard. It wakes none.
 func (s *Store) Participants() []ShardParticipants {
 	l := &s.locks
 	l.mu.Lock()
@@ -194,11 +194,11 @@ func (s *Store) Contended() (out []ShardParticipants) {
 	return out
 }
 
-// ParticipantsAppeared returns a channel for one receiver. It has a value once Parts may return more than before.
+// ParticipantsAppeared returns a channel for one receiver. It has a value once Participants may return more than before.
 func (s *Store) ParticipantsAppeared() <-chan struct{} { return s.locks.appeared }
 
 // AwaitLocks is for a read that was answered with wire.FlagLocked. It completes the request with OK once the read may run
-// again, or with the answer that ends it. op must not change until then. If the answer also has wire.FlagDue, the read waits
+// again, or with the response that ends it. op must not change until then. If the response also has wire.FlagDue, the read waits
 // for a log entry, such as the removal of expired rows, and op.Began must be a.Arg before it runs again.
 func (s *Store) AwaitLocks(op *wire.Op, resp *wire.Response, req ReadRequest) {
 	if resp.Flags&wire.FlagDue != 0 {
@@ -219,7 +219,7 @@ func (req *ReadRequest) waiting(epoch uint64) isolation.Request {
 }
 
 // Coordinates reports whether this store is the one to coordinate a Transact: it leads the shard of its key. If not, it
-// returns the answer that sends the client on.
+// returns the response that sends the client on.
 func (s *Store) Coordinates(op *wire.Op) (wire.Response, bool) {
 	r := s.replicas.serving(op.Shard)
 	switch {

@@ -48,7 +48,7 @@ type leaderDelay struct {
 	term uint64
 }
 
-// overloaded returns a Busy answer that asks the client to keep fewer writes in flight to the shard.
+// overloaded returns a Busy response that asks the client to keep fewer writes in flight to the shard.
 func (s *Store) overloaded(limit string, ms uint64, format string, args ...any) wire.Response {
 	resp := s.busy(limit, ms)
 	resp.Flags, resp.Payload = wire.FlagOverloaded, fmt.Appendf(append(resp.Payload, ": "...), format, args...)
@@ -93,7 +93,7 @@ func (r *replica) fastestCommit(now time.Duration) time.Duration {
 	return r.in.delay.Fastest(now)
 }
 
-// tooLate is the answer to a write that has less time left than a commit takes.
+// tooLate is the response to a write that has less time left than a commit takes.
 func (r *replica) tooLate(left, fastest time.Duration) wire.Response {
 	resp := r.store.busy("deadline", uint64(left.Milliseconds()))
 	resp.Payload = fmt.Appendf(resp.Payload, ": the write has %s left, but commits of %s take at least %s; allow more time, or see "+

@@ -138,7 +138,7 @@ func (g *admissions) finishLow(queued time.Duration, size int64) {
 	}
 }
 
-// yielded is the answer to a low-priority write that gets no turn in time.
+// yielded is the response to a low-priority write that gets no turn in time.
 func (s *Store) yielded(shard base.ShardID) wire.Response {
 	return s.overloaded("low-priority", overloadPauseMs, "low-priority writes to %s are waiting for other writes, and this one would "+
 		"miss its deadline; retry it, allow more time, or use normal priority", shard)

@@ -30,7 +30,7 @@ type proposal struct {
 	bytes       int64
 	at          time.Duration // proposed
 	reqs        []WriteRequest
-	open        int    // reqs without an answer
+	open        int    // reqs without a response
 	trace       *Trace // of one of reqs that is followed
 	foreground  bool   // one of reqs is a foreground write
 	lowBytes    int64  // of those with low priority
@@ -106,7 +106,7 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 	keyScratch.Put(scratch)
 }
 
-// admit queues a write, or returns the answer that refuses it.
+// admit queues a write, or returns the response that refuses it.
 func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wire.Response, bool) {
 	s := r.store
 	var op wire.Op
@@ -142,7 +142,7 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	return r.queueWrite(&op, req, now)
 }
 
-// enqueue puts a write that was checked into the inbox, or returns the answer that refuses it.
+// enqueue puts a write that was checked into the inbox, or returns the response that refuses it.
 func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wire.Response, bool) {
 	s, size := r.store, int64(len(req.Raw))
 	in, lim := &r.in, &s.cfg.Limits
@@ -256,7 +256,7 @@ func (w *worker) propose(r *replica) {
 	st := rw.rn.BasicStatus()
 	if st.RaftState != raft.StateLeader || rw.nonvoter {
 		if st.Lead != 0 && r.lead.Load().leads {
-			// The replica has stepped down in this very pass. The answer should name the new leader.
+			// The replica has stepped down in this very pass. The response should name the new leader.
 			r.refuseWrites(wire.Response{Code: wire.NotLeader, Arg: uint64(r.storeOf(base.ReplicaID(st.Lead)))})
 			return
 		}
@@ -438,7 +438,7 @@ func (r *replica) respondToOpen(p *proposal, resp wire.Response) {
 }
 
 // resolve decides pending proposals by a committed entry. It returns the proposal of that very entry. Proposals whose
-// place another term's entry has taken get a definite answer. Terms never fall along a log, so a committed entry of a
+// place another term's entry has taken get a definite response. Terms never fall along a log, so a committed entry of a
 // higher term also decides all pending proposals of a lower term at later indexes.
 func (w *worker) resolve(r *replica, e *raftpb.Entry) *proposal {
 	rw, s := &r.worker, w.store
@@ -523,11 +523,11 @@ func (w *worker) timeOutPending(r *replica) {
 }
 
 // orphanTime is the least time for which the writes of a lost leadership wait for a message of the next leader. A
-// machine without spare processor time takes long to elect one.
+// machine without spare CPU time takes long to elect one.
 const orphanTime = 2 * time.Second
 
 // orphaned reports whether the writes of an earlier leadership have waited long enough for the entry that decides them.
-// It is called once per sweep. A replica that knows the next leader mostly gets that entry within milliseconds. A
+// It is called once per check for timeouts. A replica that knows the next leader mostly gets that entry within milliseconds. A
 // replica that is cut off never gets it, and one with a stalled disk cannot store it. Their clients would otherwise
 // wait for their deadlines.
 func (w *worker) orphaned(r *replica, l *leadership) bool {
@@ -547,7 +547,7 @@ func (w *worker) orphaned(r *replica, l *leadership) bool {
 	return int(rw.orphans) > limit
 }
 
-// orphanResponse is the answer to such writes. They are ambiguous, since the next leader may well commit them.
+// orphanResponse is the response to such writes. They are ambiguous, since the next leader may well commit them.
 func orphanResponse() wire.Response {
 	return textResponse(wire.Ambiguous, "the leadership was lost before the write was committed")
 }

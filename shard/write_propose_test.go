@@ -73,7 +73,7 @@ func TestOnePassMakesOneCommitAndOneFramePerPeer(t *testing.T) {
 			commits2-commits, groupSum2-groupSum, writeSum2-writeSum, groups, groups*writes)
 	}
 	if a.missing() != 0 {
-		t.Fatalf("%d writes without an answer", a.missing())
+		t.Fatalf("%d writes without a response", a.missing())
 	}
 }
 
@@ -161,7 +161,7 @@ func TestAWriteOfALostLeaderThatTheNextOneCommitsIsAcknowledged(t *testing.T) {
 	c.put(7, "a", "1")
 	old := c.leader(7)
 	old.store.workerOf(7).orphanLimit = 1000 // the next leader is slow to come
-	for _, id := range c.ids() {             // its appends reach the others, no answer comes back
+	for _, id := range c.ids() {             // its appends reach the others, no response comes back
 		if id != old.id {
 			c.net.Cut(id, old.id)
 		}

@@ -40,7 +40,7 @@ func (m *mark) set(now time.Duration) { m.at.CompareAndSwap(0, int64(now)) }
 // Stage is a part of a request's time; see Trace.
 type Stage uint8
 
-// The stages, in order. Answer is from there until the answer has left, and Total is all of it: those two are the
+// The stages, in order. Response is from there until the response has left, and Total is all of it: those two are the
 // caller's to measure, as is Read, the look-up itself.
 const (
 	StageQueue Stage = iota

@@ -43,7 +43,7 @@ func newAdmission(slots, places int, bytes uint64) *admission {
 	return &admission{slots: slots, places: places, bytes: bytes}
 }
 
-// enter waits for a slot and, beside it, bytes of staging, at most for patience. It fails with errTooMany, errBusy or
+// enter waits for a slot and, beside it, bytes of staging, at most for timeout. It fails with errTooMany, errBusy or
 // the context's cause.
 func (a *admission) enter(ctx context.Context, p Priority, bytes uint64, timeout time.Duration) error {
 	t := &ticket{priority: p, bytes: bytes, granted: make(chan struct{})}
@@ -138,7 +138,7 @@ func (a *admission) state() (slots int, bytes uint64, waiting int) {
 	return a.mu.usedSlots, a.mu.usedBytes, len(a.mu.waiting)
 }
 
-// Room on the receiver's disk. What all snapshots under way have announced and not brought yet is taken for used. A new
+// Room on the receiver's disk. What all snapshots in flight have announced and not brought yet is taken for used. A new
 // replica could be on another store: it must leave the low limit free, below which this one gives its leaderships away and
 // its leaders refuse writes. A voter can be nowhere else, and its shard is short of a replica until it has caught up, so
 // it may go below that. It stays in the upper half of what is above the critical limit: under that the store follows no
@@ -146,7 +146,7 @@ func (a *admission) state() (slots int, bytes uint64, waiting int) {
 // the disk fill up by other means meanwhile; what was staged is deleted then.
 
 // reserveSpace promises a snapshot room for total bytes, of which it may have brought some, or says why there is none. Whoever is
-// told so has taken nothing, and does no harm to what is under way.
+// told so has taken nothing, and does no harm to what is in flight.
 func (s *Service) reserveSpace(sn *session, m *engine.SnapshotMeta, total uint64) *refusal {
 	rank, name := freespace.Deferrable, "disk-low"
 	if rep, ok := m.Desc.Replica(m.To); ok && rep.Role != base.RoleLearner {

@@ -37,7 +37,7 @@ const (
 	maxPartBytes  = 4 << 20   // most data of one message that is accepted
 	maxChunkBytes = 64 << 20  // biggest chunk that is accepted
 	minChunkBytes = 1 << 20   // chunks get no smaller, however low the limit
-	ackWindow     = 64 << 10  // gRPC window of the answers, the least that gRPC takes
+	ackWindow     = 64 << 10  // gRPC window of the responses, the least that gRPC takes
 )
 
 // chunksPerSecond is how many chunks a stream at its limit makes.
@@ -169,7 +169,7 @@ func clampLimit(bytesPerSecond uint64) uint64 {
 	return max(bytesPerSecond, MinBytesPerSecond)
 }
 
-// DialOptions returns what a connection for snapshots needs: transport's options with a small window for the answers,
+// DialOptions returns what a connection for snapshots needs: transport's options with a small window for the responses,
 // which are few and short. How much of the data may be on its way is the receiving server's window, a few MiB a stream
 // (rpcserver.Options).
 func DialOptions() []grpc.DialOption {

@@ -248,7 +248,7 @@ func resumable(err error, t *transfer) bool {
 	return true
 }
 
-// brokenError is the end of a stream that is not an answer.
+// brokenError is the end of a stream that is not a response.
 type brokenError struct{ err error }
 
 func (e *brokenError) Error() string              { return "stream: " + e.err.Error() }

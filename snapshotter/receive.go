@@ -54,7 +54,7 @@ const (
 	leastProgress = 4 << 10
 )
 
-// refusal is an answer that ends a snapshot at the receiver.
+// refusal is a response that ends a snapshot at the receiver.
 type refusal struct {
 	code   string
 	reason string
@@ -64,7 +64,7 @@ type refusal struct {
 
 func (e *refusal) Error() string { return e.reason }
 
-// refused turns an error of the Target into an answer.
+// refused turns an error of the Target into a response.
 func refused(code string, err error) *refusal {
 	var d declined
 	if errors.As(err, &d) {
@@ -402,7 +402,7 @@ func (r *recvStream) again(f *sharddv1.SnapshotReserve) error {
 	return nil
 }
 
-// reserveAtLeast follows the size where the estimate was too low. It does not wait: what is under way comes in.
+// reserveAtLeast follows the size where the estimate was too low. It does not wait: what is in progress comes in.
 func (r *recvStream) reserveAtLeast(n uint64) {
 	if n > r.sn.reserved {
 		r.s.admission.resize(r.sn.reserved, n)

@@ -61,7 +61,7 @@ func (s *Service) attempt(j *job, t *transfer) error {
 	go a.listen() // joined below
 	err = a.talk()
 	defer a.stopLimit()
-	// If finish was sent, the answer ends the stream. If the receiver has ended it, the listener learns why.
+	// If finish was sent, the response ends the stream. If the receiver has ended it, the listener learns why.
 	if err != nil && !errors.Is(err, io.EOF) {
 		cancel(err)
 	}
@@ -78,14 +78,14 @@ func (s *Service) attempt(j *job, t *transfer) error {
 	return &brokenError{a.err}
 }
 
-// listen takes the receiver's answers until the stream ends.
+// listen takes the receiver's responses until the stream ends.
 func (a *sendStream) listen() {
 	defer close(a.heard)
 	for {
 		m, err := a.grpc.Recv()
 		if err != nil {
 			if errors.Is(err, io.EOF) {
-				err = io.ErrUnexpectedEOF // a stream ends with an answer
+				err = io.ErrUnexpectedEOF // a stream ends with a response
 			}
 			a.err = err
 			return

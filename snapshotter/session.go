@@ -46,7 +46,7 @@ type stage uint8
 const (
 	receiving stage = iota
 	installing
-	finished // kept for a while, for a sender that missed the answer
+	finished // kept for a while, for a sender that missed the response
 )
 
 // inbox knows the snapshots that are being received: by id, and for each shard the latest one. Two of one shard would

@@ -35,7 +35,7 @@ const (
 	RefusedTwice    Refusal = 5 // another process with the same store id and incarnation was seen: a copied directory
 	RefusedNotReady Refusal = 6 // for now: starting, stopping, or the address book could not be written
 	RefusedRemoved  Refusal = 7 // the store was removed from the cluster, or given up in a recovery
-	RefusedVersion  Refusal = 8 // one of the two does not speak the version that the cluster has reached
+	RefusedVersion  Refusal = 8 // one of the two does not support the version that the cluster has reached
 	// RefusedCertificate: the dialler does not have the certificate of the store that it says it is.
 	RefusedCertificate Refusal = 9
 )

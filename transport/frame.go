@@ -141,7 +141,7 @@ func appendAck(b []byte, s raftwire.LeaseAck) []byte {
 	return binary.BigEndian.AppendUint64(b, s.Commit)
 }
 
-// parseAck reads a stamp that its flag announces; b has room for it.
+// parseAck reads a lease ack that its flag announces; b has room for it.
 func parseAck(b []byte) (raftwire.LeaseAck, error) {
 	s := raftwire.LeaseAck{Epoch: binary.BigEndian.Uint64(b), Commit: binary.BigEndian.Uint64(b[8:])}
 	if s.Epoch == 0 {

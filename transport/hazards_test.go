@@ -14,7 +14,7 @@ import (
 )
 
 // cockroach#93397, yugabyte#256: heartbeats wait behind bulk traffic, and a busy peer is taken for a dead one. Here the
-// peer has stopped reading appends altogether, queue and windows are full, and heartbeats, their answers and read
+// peer has stopped reading appends altogether, queue and windows are full, and heartbeats, their responses and read
 // indexes still get through, both ways.
 func TestHeartbeatsPassAFullBulkLane(t *testing.T) {
 	b := newBook()

@@ -12,7 +12,7 @@ import (
 // and only the protocol range decides whether two binaries may talk.
 //
 //	body  0 8 bytes magic | 8 u32 least, 12 u32 greatest protocol version
-//	      16 u32 greatest cluster version that the sender speaks | 20 u32 that of its cluster, 0 from the first release
+//	      16 u32 greatest cluster version that the sender supports | 20 u32 that of its cluster, 0 from the first release
 //	      24 cluster id | 40 u64 store | 48 u64 store that is dialled | 56 u64 incarnation | 64 u64 process
 //	      72 u16 length of address | 74 address | u32 least cluster version | whatever later versions add
 //
@@ -128,7 +128,7 @@ func parseHello(h frameHeader, body []byte) (hello, error) {
 	}, nil
 }
 
-// refusal is the answer to a Hello that is not accepted.
+// refusal is the response to a Hello that is not accepted.
 type refusal struct {
 	reason  Refusal
 	cluster base.ClusterID

@@ -22,7 +22,7 @@ const (
 
 	// ackBytes is how much the accepting side takes before it says so: a slow link that makes progress is not silent.
 	ackBytes = 256 << 10
-	// Pings without an answer after which a link is given up. Bulk gets longer, since its pings queue behind data.
+	// Pings without a response after which a link is given up. Bulk gets longer, since its pings queue behind data.
 	controlMisses = 3
 	bulkMisses    = 5
 )
@@ -36,7 +36,7 @@ var (
 	errDialSlow   = fmt.Errorf("no handshake within %s", rpc.DialTimeout)
 )
 
-// link is one outbound stream whose handshake is done. The lane's goroutine sends; one goroutine receives answers.
+// link is one outbound stream whose handshake is done. The lane's goroutine sends; one goroutine receives responses.
 type link struct {
 	lane   *lane
 	addr   string
@@ -93,7 +93,7 @@ func (l *lane) connect(ctx context.Context) (*link, error) {
 		return nil, fmt.Errorf("dial %s at %s: %w", l.peer, addr, err)
 	}
 	k.mu.Lock()
-	// Links tick together, and with the process's other ticks: a beat and a ping leave in one write then.
+	// Links tick together, and with the process's other ticks: a heartbeat and a ping leave in one write then.
 	k.mu.watch = time.AfterFunc(clock.NextAligned(t.cfg.PingInterval), k.tick)
 	k.mu.Unlock()
 	if l.kind == controlLane { // the peer measures delays against the quickest ping, so it needs one from before any congestion

@@ -12,7 +12,7 @@ import (
 
 // The body of a ping is:
 //
-//	 0 u64 count | 8 u64 life   the tally of the sender (engine.Tally); zero if it has none
+//	 0 u64 count | 8 u64 incarnation   the tally of the sender (engine.Tally); zero if it has none
 //	16 u64                      when it was sent, in microseconds on a clock of the sender
 //	24 ...                      control lane: the sender's vitals; bulk lane: its lowest difference, and padding (vitals.go)
 const (

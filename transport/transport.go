@@ -56,14 +56,14 @@ type Config struct {
 	Handler     Handler
 	Peers       Peers
 
-	// Gate is the cluster's version as this store knows it, Speaks the range of this binary (default: all it knows): a store that does not speak the
-	// version is refused. Heard is called, from a goroutine of the transport, when a peer knows of a higher one; it must not
-	// block. nil Gate: versions are not looked at.
+	// Gate is the cluster's version as this store knows it, Supported the range of this binary (default: all it knows): a store that does
+	// not support the version is refused. Heard is called, from a goroutine of the transport, when a peer knows of a higher one; it must
+	// not block. nil Gate: versions are not looked at.
 	Gate      *clusterversion.Gate
 	Supported clusterversion.Range
 	Heard     func(clusterversion.Version)
 
-	// HeartbeatWindow is how long a heartbeat, or the answer to one, waits for others to be sent in one frame; default 10 ms,
+	// HeartbeatWindow is how long a heartbeat, or the response to one, waits for others to be sent in one frame; default 10 ms,
 	// a tenth of the raft tick. A follower that lacks something gets it only once it has answered one.
 	HeartbeatWindow time.Duration
 	// PingInterval is how often a silent link is probed; a link is given up after three unanswered probes (five on the
@@ -81,8 +81,8 @@ type Config struct {
 	// CompressMin is the least body that is worth trying snappy on, in bytes; default 8 KiB, negative means never.
 	CompressMin int
 
-	// Tally returns how much the store has promised, and in which life, for the pings that tell others; Told takes what they tell. Neither may
-	// block. nil: nothing is told, or nobody listens.
+	// Tally returns how much the store has promised, and in which incarnation, for the pings that tell others; Told takes what they tell.
+	// Neither may block. nil: nothing is told, or nobody listens.
 	Tally func() (count, incarnation uint64)
 	Told  func(store base.StoreID, count, incarnation uint64)
 

@@ -56,7 +56,7 @@ func TestNeighbouringProtocolsTalk(t *testing.T) {
 	}{{protoMin, protoMax, true}, {protoMax, protoMax + 1, true}, {protoMin, protoMax + 5, true}, {protoMax + 1, protoMax + 2, false}} {
 		h := hello{protoMin: c.least, protoMax: c.greatest, cluster: testCluster, store: 2, dest: 1, incarnation: 1}
 		if ref := s.tr.vetIdentity(&h); (ref == nil) != c.ok {
-			t.Errorf("a peer that speaks %d to %d: %+v", c.least, c.greatest, ref)
+			t.Errorf("a peer that supports %d to %d: %+v", c.least, c.greatest, ref)
 		}
 	}
 }

@@ -57,7 +57,7 @@ import (
 const (
 	// callTimeout bounds a call to the meta shard, and the taking of a view.
 	callTimeout = 10 * time.Second
-	// askTimeout bounds a call that can do without an answer.
+	// askTimeout bounds a call that can do without a response.
 	askTimeout = 2 * time.Second
 	// storageTimeout is how long the storage may be silent in a job, and archiveTimeout in a round.
 	storageTimeout = time.Minute

@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/rpc"
 )
 
-// The life of a job. After a crash the next coordinator goes on in the state that the catalog has.
+// The life cycle of a job. After a crash the next coordinator goes on in the state that the catalog has.
 //
 //	running     shards are copied; checkpoints have those that are done, and in the end progress.json has all
 //	finishing   progress.json becomes the manifest; backups past their retention and garbage are removed
@@ -212,7 +212,7 @@ func (j *job) end(ctx, service context.Context, state pb.BackupState, failure er
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	// A report that finds the job ended would cancel ctx before this has its answer.
+	// A report that finds the job ended would cancel ctx before this has its response.
 	if err := j.record(service, func(c catalog, r *pb.BackupJob) {
 		r.State, r.Error, r.EndedMs = state, errorText(failure), j.s.nowMS()
 		c.noteEnd(r)

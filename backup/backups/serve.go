@@ -170,7 +170,7 @@ func (s *Service) CreateBackup(ctx context.Context, req *pb.CreateBackupRequest)
 	return &pb.CreateBackupResponse{Job: j}, err
 }
 
-// DeleteBackup implements BackupService. It is a job so that no backup is under way that builds on the deleted one.
+// DeleteBackup implements BackupService. It is a job so that no backup is in progress that builds on the deleted one.
 func (s *Service) DeleteBackup(ctx context.Context, req *pb.DeleteBackupRequest) (*pb.DeleteBackupResponse, error) {
 	if _, err := backup.ParseID(req.Id); err != nil {
 		return nil, longjob.Status(err)

@@ -104,7 +104,7 @@ func TestARunIsSkippedOnlyIfAllItsShardsAreKnownToBeUnchanged(t *testing.T) {
 	m.about[0].State = "" // an open batch in both views
 	m.finish(m.tasks(t.Context(), m.plan))
 	m.plan.ViewId = "second"
-	m.plan.Shards[300].End = m.plan.Shards[301].End // a merge that keeps the stamp
+	m.plan.Shards[300].End = m.plan.Shards[301].End // a merge that keeps the timestamp
 	m.plan.Shards, m.about = slices.Delete(m.plan.Shards, 301, 302), slices.Delete(m.about, 301, 302)
 	for i, task := range m.tasks(t.Context(), m.plan) {
 		if changed := task.members - len(task.unchanged); task.shard.Unchanged != (i > 1) || (changed == 1) != (i <= 1) {

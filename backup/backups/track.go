@@ -18,7 +18,7 @@ import (
 // Every node tracks the keys that are written after the moment of a backup, so that the next one reads only those (B4).
 //
 //	Begin  before a view is opened, each node begins a tracker under a random token
-//	Name   the nodes that have answered by then rename it to the view; a later answer may stand for a later beginning
+//	Name   the nodes that have answered by then rename it to the view; a later response may stand for a later beginning
 //	Keep   when the backup is complete, the older trackers of its target go
 //
 // No replica is ahead of what is committed. So whatever changes a row after the moment comes to this store after Begin, as an

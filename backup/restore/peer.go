@@ -70,7 +70,7 @@ func (s *Service) timestampOf(id base.ShardID) (uint64, error) {
 	return st.Timestamp, err
 }
 
-// awaitReplica returns the stamp of a shard, whose split this store may be about to apply.
+// awaitReplica returns the timestamp of a shard, whose split this store may be about to apply.
 func (s *Service) awaitReplica(ctx context.Context, id base.ShardID) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()

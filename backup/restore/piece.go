@@ -27,7 +27,7 @@ const (
 	stragglerWait = 10 * time.Second
 	// slowCopyRate, in bytes a second, gives a leader the time to copy rows that it lacks.
 	slowCopyRate = 8 << 20
-	// maxLead keeps a shard's stamp so near the time that it still takes the sessions of clients.
+	// maxLead keeps a shard's timestamp so near the time that it still takes the sessions of clients.
 	maxLead = 10 * time.Minute
 )
 
@@ -92,7 +92,7 @@ func (p *piece) ownShard(ctx context.Context, key []byte) (*base.Descriptor, err
 	return p.cfg.Locate(ctx, key)
 }
 
-// nextVersion returns a stamp in the upper half of a millisecond. Writes count up from the start of one, so the version tells
+// nextVersion returns a timestamp in the upper half of a millisecond. Writes count up from the start of one, so the version tells
 // the rows of this try from all others.
 func (p *piece) nextVersion() uint64 {
 	const milli = wire.TimestampSecond / 1000

@@ -409,7 +409,7 @@ func (j *job) check(ctx context.Context, span wire.Span) error {
 		} else if key == nil {
 			continue
 		}
-		// Only now, so that the records include an ingestion that was still under way.
+		// Only now, so that the records include an ingestion that was still in progress.
 		if err := j.findDone(ctx, span); err != nil {
 			return err
 		}

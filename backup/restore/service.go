@@ -74,7 +74,7 @@ type Config struct {
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
 	// Locate returns the shard of a routing key, as its leader knows it.
 	Locate func(ctx context.Context, key []byte) (*base.Descriptor, error)
-	// AtLeader calls the replicas of a shard, the likely leader first, until the answer is not Unavailable.
+	// AtLeader calls the replicas of a shard, the likely leader first, until the response is not Unavailable.
 	AtLeader func(ctx context.Context, id base.ShardID, call func(base.StoreID) error) error
 	Rules    func(context.Context) (SplitRules, error)
 	// RulesAfter returns the rules as they will be once a restore has added so many bytes to the cluster, because the split
@@ -143,7 +143,7 @@ func New(cfg Config) *Service {
 	}
 }
 
-// Run copies missing tables and removes those that are left over, until ctx ends. Then it waits for the calls under way.
+// Run copies missing tables and removes those that are left over, until ctx ends. Then it waits for the calls in flight.
 func (s *Service) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { s.copyMissing(ctx) })
@@ -163,8 +163,8 @@ func (s *Service) Run(ctx context.Context) error {
 	return s.calls.Acquire(context.WithoutCancel(ctx), math.MaxInt64)
 }
 
-// dropAbandonedSets takes and returns since when each staged set is known. An abandoned one is not simply deleted, since its entry may be in
-// a log (G3): the shard's stamp is raised, which makes it obsolete everywhere.
+// dropAbandonedSets takes and returns since when each staged set is known. An abandoned one is not simply deleted, since its entry may
+// be in a log (G3): the shard's timestamp is raised, which makes it obsolete everywhere.
 func (s *Service) dropAbandonedSets(ctx context.Context, before map[engine.TableSet]time.Duration) map[engine.TableSet]time.Duration {
 	s.cfg.Store.DropObsoleteTables()
 	since, now := make(map[engine.TableSet]time.Duration), s.cfg.Clock.Boot()

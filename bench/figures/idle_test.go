@@ -199,7 +199,7 @@ func (s *idleRun) useAsleep() (oneShard, all *idleUse) {
 	return endSmall(), all
 }
 
-// useWith starts the nodes anew, with one more flag, and watches them.
+// useWith starts the nodes again, with one more flag, and watches them.
 func (s *idleRun) useWith(flag string) *idleUse {
 	s.t.Helper()
 	s.stop(0, 1, 2)

@@ -76,7 +76,7 @@ type repeatResult struct {
 // memory is the resident sets of a system's servers after the load, after the fixed number of updates, and after the last cell.
 type memory struct {
 	Loaded, Updated uint64
-	// Anonymous is Updated without mapped files: the share of etcd's database that is resident falls whenever it is mapped anew.
+	// Anonymous is Updated without mapped files: the share of etcd's database that is resident falls whenever it is mapped again.
 	Anonymous uint64
 	End       uint64
 }

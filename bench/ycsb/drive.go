@@ -15,7 +15,7 @@ type plan struct {
 	warmup     time.Duration // before the measured part
 	limit      time.Duration // of the measured part, 0: none
 	operations int64         // of the measured part, 0: no bound
-	grace      time.Duration // for operations under way when the limit is reached
+	grace      time.Duration // for operations in flight when the limit is reached
 	// step does operation n, which counts from 0 within the measured part; n is -1 for an operation of the warm-up.
 	// An error ends the whole loop.
 	step func(ctx context.Context, k *worker, n int64, s sample) error

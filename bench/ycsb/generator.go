@@ -190,11 +190,11 @@ func hash64(v int64) int64 {
 	return max(n, 0) // the smallest number has no positive counterpart
 }
 
-// counterWindow is how far the oldest insert under way may lag behind the newest.
+// counterWindow is how far the oldest insert in flight may lag behind the newest.
 const counterWindow = 1 << 20
 
 // counter hands out record numbers and knows up to which all of them have been acknowledged (YCSB's
-// AcknowledgedCounterGenerator): a read must not pick a record whose insert is still under way.
+// AcknowledgedCounterGenerator): a read must not pick a record whose insert is still in flight.
 type counter struct {
 	issued atomic.Int64 // next number
 	limit  atomic.Int64 // highest number up to which all are acknowledged

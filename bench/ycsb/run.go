@@ -24,7 +24,7 @@ type Config struct {
 	Status func(Status)
 	// StatusInterval is 1 s if zero.
 	StatusInterval time.Duration
-	// Grace is how long operations under way may go on after the time limit; 0 means 10 s. Then they are canceled and
+	// Grace is how long operations in flight may go on after the time limit; 0 means 10 s. Then they are canceled and
 	// counted as errors.
 	Grace time.Duration
 }

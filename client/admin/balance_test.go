@@ -59,7 +59,7 @@ func TestADecommissionIsBegunAtOneNodeOnly(t *testing.T) {
 		c := nw.open(t, nw.NewAddr(), nw.start(t, lost), nw.start(t, second))
 		_, err := c.Decommission(context.Background(), 3, false)
 		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have started despite this error") {
-			t.Errorf("lost answer: %v", err)
+			t.Errorf("lost response: %v", err)
 		}
 		if lost.begun != 1 || second.begun != 0 {
 			t.Errorf("begun %d times at the first node that answers, %d times at the second", lost.begun, second.begun)

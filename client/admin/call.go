@@ -101,7 +101,7 @@ var (
 // findTime bounds the search for an endpoint that answers for the cluster.
 const findTime = 3 * time.Second
 
-// callEndpoints asks the endpoints until one gives an answer that is not "unavailable". All calls that go this way are
+// callEndpoints asks the endpoints until one gives a response that is not "unavailable". All calls that go this way are
 // idempotent, so asking the next one is safe; those that begin something go to one node (askOnce, StartJob).
 func callEndpoints[R any](ctx context.Context, c *Client, name string, p pace,
 	do func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
@@ -185,7 +185,7 @@ func ask[Q, R any](ctx context.Context, c *Client, name string, p pace,
 }
 
 // askOnce is ask for a call that begins something: it is not repeated at another endpoint once a node has been given it.
-// An error without an answer says that it may have begun.
+// An error without a response says that it may have begun.
 func askOnce[Q, R any](ctx context.Context, c *Client, name string,
 	method func(sharddv1.AdminServiceClient, context.Context, *Q, ...grpc.CallOption) (*R, error), req *Q) (*R, error) {
 	at, err := c.answering(ctx)
@@ -236,7 +236,7 @@ func (c *Client) answering(ctx context.Context) (*Client, error) {
 		find, cancel := context.WithTimeout(ctx, findTime)
 		defer cancel()
 		if at, err := c.first(find, func(ctx context.Context, n sharddv1.AdminServiceClient) error {
-			// The smallest question that only the leader of the meta shard can answer.
+			// The smallest request that only the leader of the meta shard can answer.
 			_, err := n.ListJobs(ctx, &sharddv1.ListJobsRequest{Running: true, Limit: 1})
 			return err
 		}); err == nil {
@@ -249,7 +249,7 @@ func (c *Client) answering(ctx context.Context) (*Client, error) {
 	})
 }
 
-// first returns a view of the first endpoint that answers a question.
+// first returns a view of the first endpoint that answers a request.
 func (c *Client) first(ctx context.Context, ask func(context.Context, sharddv1.AdminServiceClient) error) (*Client, error) {
 	at, err := call(ctx, c, "node status", quick,
 		func(ctx context.Context, cc grpc.ClientConnInterface) (string, error) {
@@ -261,7 +261,7 @@ func (c *Client) first(ctx context.Context, ask func(context.Context, sharddv1.A
 	return c.At(at), nil
 }
 
-// maybeStarted says of a call without an answer that it may have had its effect.
+// maybeStarted says of a call without a response that it may have had its effect.
 func maybeStarted(err error) error {
 	var e *Error
 	if !errors.As(err, &e) {
@@ -274,11 +274,11 @@ func maybeStarted(err error) error {
 	return err
 }
 
-// hedgeAfter is how long an endpoint may take over a question before the next one is asked beside it; it doubles with
+// hedgeAfter is how long an endpoint may take over a request before the next one is asked beside it; it doubles with
 // each. A node that hangs, or that lives but is cut off from the others, then costs little.
 const hedgeAfter = 500 * time.Millisecond
 
-// lateFor is how long an endpoint comes last that has left a question to the others: a command asks several.
+// lateFor is how long an endpoint comes last that has left a request to the others: a command asks several.
 const lateFor = 5 * time.Second
 
 // elsewhere reports whether another endpoint may do better.
@@ -286,7 +286,7 @@ func elsewhere(code codes.Code) bool {
 	return code == codes.Unavailable || code == codes.DeadlineExceeded
 }
 
-// hedged asks the endpoints in order, without waiting long for any of them, and returns the first answer. The calls that
+// hedged asks the endpoints in order, without waiting long for any of them, and returns the first response. The calls that
 // go this way change nothing: several nodes may serve one.
 func hedged[R any](ctx context.Context, c *Client, name string, limit time.Duration,
 	do func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {

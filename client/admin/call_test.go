@@ -61,7 +61,7 @@ func TestAnEndpointThatIsCutOffIsPassedBy(t *testing.T) {
 	})
 }
 
-// hung takes every question and answers none.
+// hung takes every request and answers none.
 type hung struct {
 	jobFake
 	asked atomic.Int32

@@ -34,7 +34,7 @@ func TestAJobIsGivenToOneNodeOnly(t *testing.T) {
 		c := nw.open(t, nw.NewAddr(), nw.start(t, lost), nw.start(t, second))
 		_, err := c.StartJob(context.Background(), spec, false)
 		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have started despite this error") {
-			t.Errorf("lost answer: %v", err)
+			t.Errorf("lost response: %v", err)
 		}
 		if lost.started != 1 || second.started != 0 {
 			t.Errorf("given to the first node that answers %d times, to the second %d times", lost.started, second.started)

@@ -85,13 +85,13 @@ func testFaultsBetweenClientAndNode(t *testing.T) {
 		c.LoseAnswers(1)
 		wantStored(t, r, "a")
 		if _, err := r.CompareAndSwap(t.Context(), key, 7, nil); !errors.Is(err, client.ErrConflict) {
-			t.Fatalf("a write that fails keeps its answer: %v", err)
+			t.Fatalf("a write that fails keeps its response: %v", err)
 		}
 		if _, err := r.Put(t.Context(), key, value); !errors.Is(err, client.ErrAmbiguous) {
-			t.Fatalf("a lost answer: %v", err)
+			t.Fatalf("a lost response: %v", err)
 		}
 		if v, err := r.Get(t.Context(), key); err != nil || len(v.Bytes) != size {
-			t.Fatalf("after a lost answer: %d bytes, %v", len(v.Bytes), err)
+			t.Fatalf("after a lost response: %d bytes, %v", len(v.Bytes), err)
 		}
 		if err := r.Delete(t.Context(), key); err != nil {
 			t.Fatalf("after the losses: %v", err)
@@ -219,7 +219,7 @@ func TestAProgramDialsTheClusterItself(t *testing.T) {
 		put(t, db.All(), "a")
 		c.LoseAnswers(1)
 		if _, err := db.All().Put(t.Context(), []byte("b"), nil); !errors.Is(err, client.ErrAmbiguous) {
-			t.Errorf("a lost answer: %v", err)
+			t.Errorf("a lost response: %v", err)
 		}
 		a, err := admin.Open(c.Endpoints(), dial)
 		if err != nil {

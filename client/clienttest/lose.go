@@ -28,7 +28,7 @@ const (
 	toClient
 )
 
-// losses counts the writes and the answers that have yet to be lost.
+// losses counts the writes and the responses that have yet to be lost.
 type losses struct {
 	mu   sync.Mutex
 	left [2]int // by direction
@@ -40,7 +40,7 @@ func (l *losses) set(dir direction, n int) {
 	l.left[dir] = n
 }
 
-// take reports whether bytes that complete n writes, or n answers, are lost.
+// take reports whether bytes that complete n writes, or n responses, are lost.
 func (l *losses) take(dir direction, n int) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -51,7 +51,7 @@ func (l *losses) take(dir direction, n int) bool {
 	return true
 }
 
-// lossyConn is the client's end of a connection. It breaks instead of carrying a write or an answer that has to be lost.
+// lossyConn is the client's end of a connection. It breaks instead of carrying a write or a response that has to be lost.
 type lossyConn struct {
 	net.Conn
 	losses *losses
@@ -73,7 +73,7 @@ func (c *lossyConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// writeWatcher finds writes and their answers in the bytes of a client's connection. So lossyConn can lose exactly those,
+// writeWatcher finds writes and their responses in the bytes of a client's connection. So lossyConn can lose exactly those,
 // and neither the client nor the node needs a hook for tests.
 type writeWatcher struct {
 	mu      sync.Mutex
@@ -85,14 +85,14 @@ type writeWatcher struct {
 // opStream is a stream of operations.
 type opStream struct {
 	partial [2][]byte       // by direction: the start of a message
-	writes  map[uint64]bool // request ids without an answer
+	writes  map[uint64]bool // request ids without a response
 }
 
 func newWriteWatcher() *writeWatcher {
 	return &writeWatcher{preface: len(http2.ClientPreface), streams: map[uint32]*opStream{}}
 }
 
-// count takes the next bytes of a direction. It returns how many writes, or answers to successful writes, they complete.
+// count takes the next bytes of a direction. It returns how many writes, or responses to successful writes, they complete.
 func (w *writeWatcher) count(dir direction, data []byte) (n int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

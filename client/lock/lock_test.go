@@ -186,7 +186,7 @@ func TestLocks(t *testing.T) {
 			<-ctx.Done()
 			is(t, l.Release(ctx), nil)
 
-			_, _, _, err = acquire(15 * time.Millisecond) // the write arrives, and its answer is too late
+			_, _, _, err = acquire(15 * time.Millisecond) // the write arrives, and its response is too late
 			is(t, err, client.ErrAmbiguous)
 
 			ctx, cancel, l, err = acquire(time.Minute)

@@ -60,7 +60,7 @@ func (u backupUser) until(what string, holds func() bool) {
 	testutil.Poll{Limit: 2 * time.Minute, Every: pollInterval}.Until(u.T, what, holds)
 }
 
-// tour goes through the life of backups at a URL, and leaves those of a schedule.
+// tour goes through the life cycle of backups at a URL, and leaves those of a schedule.
 func (u backupUser) tour(url string) {
 	u.run("backup verify "+url, cli.ExitNotFound, "no complete backup")
 	u.run("txn put 0 a put user/1 b put user/2 c put user/3 d", 0, "")

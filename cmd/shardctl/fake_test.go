@@ -24,14 +24,14 @@ import (
 )
 
 // fakeCluster answers the calls about jobs. What becomes of a job is told by its shard: 13 fails, 14 is cancelled by
-// someone else, 15 is refused, 16 never ends, verify of 17 finds something; all others are done. Every question moves a
+// someone else, 15 is refused, 16 never ends, verify of 17 finds something; all others are done. Every request moves a
 // job a step on.
 type fakeCluster struct {
 	sharddv1.UnimplementedAdminServiceServer
 	addr string
 	mu   sync.Mutex
 	jobs []*sharddv1.Job
-	// every third question about a job finds no leader of the meta shard
+	// every third request about a job finds no leader of the meta shard
 	asked     int
 	undrained uint64
 	limits    [2]uint64
@@ -584,7 +584,7 @@ func (f *fakeCluster) HotMap(_ context.Context, r *sharddv1.HotMapRequest) (*sha
 	return m, nil
 }
 
-// fakeRecovery is the recovery of a fakeCluster, guarded by its mutex: every question moves it a step on.
+// fakeRecovery is the recovery of a fakeCluster, guarded by its mutex: every request moves it a step on.
 type fakeRecovery struct {
 	now   *sharddv1.RecoverQuorumResponse
 	asked int

@@ -92,7 +92,7 @@ func gcPercentFor(live uint64, slack int64, most int) int {
 	return min(most, max(int(float64(slack)/float64(live)*100), leastGCPercent))
 }
 
-// tuneCollector keeps GOGC in step with what is live, looking every interval, and has the collector rest while the process
+// tuneCollector keeps GOGC in step with what is live, looking every interval, and has the collector idle while the process
 // does, until the returned function is called.
 func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 	done := make(chan struct{})
@@ -126,17 +126,18 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 }
 
 // Go collects every two minutes even without garbage, and with ten thousand sleeping shards that is a good part of the cost
-// of an idle node. Go omits these collections only while GOGC is off. So the collector rests shortly before one is due: GOGC
+// of an idle node. Go omits these collections only while GOGC is off. So the collector becomes idle shortly before one is due: GOGC
 // is off, and a memory limit just above the memory in use starts the next collection at the same amount of garbage as the
-// percentage would. Frequent collections or much allocation end the rest.
+// percentage would. Frequent collections or much allocation end the idle period.
 const (
-	// idleAfter is the number of looks without a collection or lasting work before a rest begins.
+	// idleAfter is the number of looks without a collection or lasting work before an idle period begins.
 	idleAfter = 110
 	// idleBelow is the allocation between two looks above which the process is busy.
 	idleBelow = 16 << 20
-	// idleCollectEvery is the number of looks between the collections of a long rest.
+	// idleCollectEvery is the number of looks between the collections of a long idle period.
 	idleCollectEvery = 3600
-	// mostReturned bounds the bytes that a rest returns to the system. Go cannot interrupt that work, and a long stop would cost leases.
+	// mostReturned bounds the bytes that an idle period returns to the system. Go cannot interrupt that work, and a long stop would cost
+	// leases.
 	mostReturned = 512 << 20
 )
 
@@ -144,7 +145,7 @@ const (
 type collector struct {
 	most  int
 	slack int64
-	set   int // GOGC; during a rest, the value that wake restores
+	set   int // GOGC; during an idle period, the value that wake restores
 
 	adapts bool       // the slack follows the rate of allocation and what a collection walks
 	rate   int64      // the recent peak of the bytes that were allocated between two looks
@@ -156,7 +157,7 @@ type collector struct {
 	since   int    // looks since the last one, or since the last lasting work
 	busy    bool   // the last look found more than idleBelow
 	idle    bool
-	limit   int64 // memory limit outside of a rest
+	limit   int64 // memory limit outside of an idle period
 
 	mostReturned uint64
 }
@@ -193,7 +194,7 @@ func (c *collector) at(sample int) uint64 { return c.samples[sample].Value.Uint6
 // held returns the bytes that count against the memory limit.
 func (c *collector) held() uint64 { return c.at(mappedBytes) - c.at(releasedBytes) }
 
-// look adjusts GOGC and begins or ends a rest.
+// look adjusts GOGC and begins or ends an idle period.
 func (c *collector) look() {
 	metrics.Read(c.samples)
 	allocated, cycles := c.at(allocatedBytes)-c.allocs, c.at(collections)-c.cycles
@@ -201,7 +202,8 @@ func (c *collector) look() {
 	c.noteAllocated(int64(allocated))
 	c.huge.follow(allocated > hugeAbove, c.at(mappedBytes), c.at(releasedBytes))
 	c.since++
-	// The end of a rest costs further collections. So a rest outlasts a rare collection, and a single burst such as a walk of all shards.
+	// The end of an idle period costs further collections. So an idle period outlasts a rare collection, and a single burst such as a walk
+	// of all shards.
 	collected, busy := cycles > 0, allocated > idleBelow
 	frequent := cycles > 1 || collected && c.since < idleAfter
 	working := frequent || busy && (collected || c.busy)
@@ -232,7 +234,7 @@ func (c *collector) adjust() {
 }
 
 // shrink collects, and returns the free memory to the system unless there is too much of it. Go returns memory only after further
-// collections, so the process would keep the peak of its last work during a rest.
+// collections, so the process would keep the peak of its last work during an idle period.
 func (c *collector) shrink() {
 	if c.held() > c.mostReturned {
 		runtime.GC()
@@ -261,7 +263,7 @@ func (c *collector) enterIdle() {
 	debug.SetGCPercent(-1)
 }
 
-// wake restores GOGC and the memory limit after a rest.
+// wake restores GOGC and the memory limit after an idle period.
 func (c *collector) wake() {
 	if !c.idle {
 		return

@@ -63,7 +63,7 @@ func TestTheDefaultSlackFollowsTheRateOfAllocation(t *testing.T) {
 func TestTheCollectorFollowsALargeHeap(t *testing.T) {
 	before := debug.SetGCPercent(400)
 	defer debug.SetGCPercent(before)
-	stop := tuneCollector(newCollector(400, 16<<20), 300*time.Millisecond) // no rest begins before the deadline
+	stop := tuneCollector(newCollector(400, 16<<20), 300*time.Millisecond) // no idle period begins before the deadline
 	large := make([]byte, 64<<20)
 	runtime.GC()
 	deadline := time.Now().Add(30 * time.Second)
@@ -98,24 +98,24 @@ func TestTheCollectorIdlesWithTheProcess(t *testing.T) {
 		runtime.GC()
 		for range idleAfter {
 			if c.look(); isGCOff() {
-				t.Fatal("it rests soon after a collection")
+				t.Fatal("it becomes idle soon after a collection")
 			}
 		}
 		if c.look(); !isGCOff() {
-			t.Fatal("it does not rest")
+			t.Fatal("it does not become idle")
 		}
 		for range 10 {
 			if c.look(); !isGCOff() {
-				t.Fatal("a process that does nothing ends its rest")
+				t.Fatal("a process that does nothing ends its idle period")
 			}
 		}
 		if l := debug.SetMemoryLimit(-1); l >= limit {
-			t.Fatalf("nothing limits garbage while it rests: limit %d", l)
+			t.Fatalf("nothing limits garbage while it is idle: limit %d", l)
 		}
 	}
 	idle()
 
-	// Garbage beyond what the percentage allows starts a collection, and that ends the rest.
+	// Garbage beyond what the percentage allows starts a collection, and that ends the idle period.
 	sample := []metrics.Sample{{Name: "/gc/cycles/total:gc-cycles"}}
 	metrics.Read(sample)
 	old, piled := sample[0].Value.Uint64(), 0
@@ -127,27 +127,27 @@ func TestTheCollectorIdlesWithTheProcess(t *testing.T) {
 		metrics.Read(sample)
 	}
 	if c.look(); isGCOff() || debug.SetMemoryLimit(-1) != limit {
-		t.Fatal("the rest did not end, or left its limit behind")
+		t.Fatal("the idle period did not end, or left its limit behind")
 	}
 	t.Logf("collected after %d MiB", piled)
 
 	idle()
-	debug.SetMemoryLimit(limit) // so that only the allocation can end this rest
+	debug.SetMemoryLimit(limit) // so that only the allocation can end this idle period
 	garbage = make([]byte, idleBelow+1)
 	c.look()
 	if !isGCOff() {
-		t.Fatal("a single burst ends the rest")
+		t.Fatal("a single burst ends the idle period")
 	}
 	garbage = make([]byte, idleBelow+1)
 	if c.look(); isGCOff() {
-		t.Fatal("it rests while the process allocates")
+		t.Fatal("it is idle while the process allocates")
 	}
 	idle()
 	c.since = idleAfter
 	runtime.GC()
 	c.look()
 	if !isGCOff() {
-		t.Fatal("a rare collection ends the rest")
+		t.Fatal("a rare collection ends the idle period")
 	}
 	c.since, old = idleCollectEvery, c.cycles
 	debug.SetMemoryLimit(limit)
@@ -157,11 +157,11 @@ func TestTheCollectorIdlesWithTheProcess(t *testing.T) {
 	}
 	c.look()
 	if !isGCOff() || c.at(collections) == old {
-		t.Fatal("a long rest does not collect and go on")
+		t.Fatal("a long idle period does not collect and go on")
 	}
 	c.wake()
 	if debug.SetMemoryLimit(-1) != limit {
-		t.Fatal("the second rest left the limit of the first behind")
+		t.Fatal("the second idle period left the limit of the first behind")
 	}
 }
 
@@ -180,10 +180,10 @@ func TestAnIdlePeriodReturnsABoundedAmountOfMemory(t *testing.T) {
 			c.look()
 		}
 		if returned := before - int64(c.held()); !isGCOff() || (returned > work/4*3) != (work < bound) {
-			t.Errorf("bound of %d MiB: resting is %v, and %d of %d MiB were returned", bound>>20, isGCOff(), returned>>20, work>>20)
+			t.Errorf("bound of %d MiB: idle is %v, and %d of %d MiB were returned", bound>>20, isGCOff(), returned>>20, work>>20)
 		}
 		if slack := int64(c.at(goalBytes) - c.at(liveBytes)); slack < min(int64(c.at(liveBytes)), 12<<20) {
-			t.Errorf("the rest leaves only %d KiB for garbage", slack>>10)
+			t.Errorf("the idle period leaves only %d KiB for garbage", slack>>10)
 		}
 		c.wake()
 	}

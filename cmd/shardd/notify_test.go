@@ -80,7 +80,7 @@ func TestANodeThatIsNotWellDoesNotFeedTheWatchdog(t *testing.T) {
 		t.Errorf("first %q", got)
 	}
 	if got := next(); got != "WATCHDOG=1" || asked.Load() < 4 {
-		t.Errorf("%q after %d questions", got, asked.Load())
+		t.Errorf("%q after %d requests", got, asked.Load())
 	}
 }
 

@@ -222,7 +222,7 @@ func (c *Cluster) signal(i int, sig syscall.Signal) {
 	}
 }
 
-// Until repeats try until it succeeds; the test fails after Patience.
+// Until repeats try until it succeeds; the test fails after WaitTimeout.
 func (c *Cluster) Until(what string, try func(ctx context.Context) error) {
 	c.t.Helper()
 	workload.MustUntil(c.t, what, try)

@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 )
 
-// Begin starts a job, once the node that is to get a replica is known to be healthy. A start whose answer was lost is looked
+// Begin starts a job, once the node that is to get a replica is known to be healthy. A start whose response was lost is looked
 // up among the running jobs, so that it is not made twice.
 func (c *Cluster) Begin(ctx context.Context, spec *sharddv1.JobSpec) (uint64, error) {
 	if to := spec.GetToNode(); to != 0 {

@@ -58,7 +58,7 @@ func NewProxy(t testing.TB, target string) *Proxy {
 	return p
 }
 
-// Cut closes every connection and refuses new ones until Mend.
+// Cut closes every connection and refuses new ones until Heal.
 func (p *Proxy) Cut() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

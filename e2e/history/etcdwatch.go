@@ -15,7 +15,7 @@ import (
 // EtcdWatch is one watch on one stream. A watch that resumes on another stream is a new EtcdWatch with a start revision.
 type EtcdWatch struct {
 	Request *etcdpb.WatchCreateRequest
-	// Responses begin with the one that confirms the creation, and include the answers to the stream's progress requests. Fragments
+	// Responses begin with the one that confirms the creation, and include the responses to the stream's progress requests. Fragments
 	// are joined.
 	Responses []EtcdWatchResponse
 }

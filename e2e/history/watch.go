@@ -253,7 +253,7 @@ func (l *WatchLoad) Count(kind client.EventKind) int {
 	return l.counts[kind]
 }
 
-// Check runs CheckWatch for each watch and key. No Write may be under way.
+// Check runs CheckWatch for each watch and key. No Write may be in flight.
 func (l *WatchLoad) Check() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

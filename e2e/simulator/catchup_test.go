@@ -111,7 +111,7 @@ func memberWithID(members []*member, id uint64) *member {
 	return nil
 }
 
-// leaderStatus asks a node for the status of a shard's leader. It returns nil if there is no answer or no leader.
+// leaderStatus asks a node for the status of a shard's leader. It returns nil if there is no response or no leader.
 func (c *cluster) leaderStatus(at *member, shard uint64) *pb.ReplicaStatus {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()

@@ -156,7 +156,7 @@ func (in *incident) twoSequencers() bool {
 	return takeovers >= 2
 }
 
-// overtakeRead slows the links between one node and the others, so that a compaction and its sweep fit into one read at that node.
+// overtakeRead slows the links between one node and the others, so that a compaction and its purge fit into one read at that node.
 func (in *incident) overtakeRead() bool {
 	k := in.storm.keyspace
 	slow, fast := in.besideHead()

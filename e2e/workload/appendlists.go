@@ -20,7 +20,7 @@ const (
 	listSlots      = 16  // lists in use at a time; two of them share a shard with each other and with the plain load
 	firstListShard = 24  // of Splits(64)
 	listLifetime   = 256 // elements that are given out before all lists are replaced, so that they stay short
-	hotLists       = 6   // that the clients of one beat choose from
+	hotLists       = 6   // that the clients of one interval choose from
 	listInterval   = 530 * time.Millisecond
 	listInfix      = "/list/" // is in the key of each list
 )
@@ -128,7 +128,7 @@ func (a *appendLists) allKeys() (keys [][]byte) {
 	return keys
 }
 
-// pick returns n of the lists in use. The hot ones change with each beat.
+// pick returns n of the lists in use. The hot ones change with each interval.
 func (a *appendLists) pick(c *txnClient, n int) [][]byte {
 	keys := a.keysOf(a.elements.Load() / listLifetime)
 	swap := func(i, j int) { keys[i], keys[j] = keys[j], keys[i] }

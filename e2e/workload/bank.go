@@ -19,7 +19,7 @@ const (
 	bankPrefix     = "bank/"
 	accounts       = 12
 	openingBalance = 100
-	// transfersTake is about the time in which the transfers of one beat commit. An audit must overlap them to find anything.
+	// transfersTake is about the time in which the transfers of one interval commit. An audit must overlap them to find anything.
 	transfersTake = 100 * time.Millisecond
 )
 

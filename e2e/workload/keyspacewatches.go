@@ -142,7 +142,7 @@ func (c *etcdClient) stream(watches []*etcdWatch, done func() bool, drive func(c
 			return etcdpb.ErrInvalidAuthToken
 		}
 		for i, w := range watches {
-			// The answer to a progress request is for all watches that have been created.
+			// The response to a progress request is for all watches that have been created.
 			if resp.WatchId == w.request.WatchId || resp.WatchId < 0 && (resp.Canceled || len(records[i].Responses) > 0) {
 				c.receive(w, records[i], resp)
 			}

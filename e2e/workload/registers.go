@@ -131,7 +131,7 @@ func (c *registerClient) pause(ctx context.Context) {
 
 // step runs one operation, or a read and the swap that follows from it.
 func (c *registerClient) step(shard, n int) {
-	// Not the round's context: an operation under way at the end of a round is seen to its end.
+	// Not the round's context: an operation in flight at the end of a round is seen to its end.
 	ctx, cancel := context.WithTimeout(context.Background(), c.Timeout)
 	defer cancel()
 	if c.LowPriority && n%3 == 2 {
@@ -367,7 +367,7 @@ func (l *Registers) Written(from time.Duration) error {
 }
 
 // Probe writes to every shard at once, again until it is acknowledged, and returns how long that took for the last one. The
-// clients of the load do not show it: each may still wait for the answer of a node that has gone.
+// clients of the load do not show it: each may still wait for the response of a node that has gone.
 func (l *Registers) Probe(why string, limit time.Duration) time.Duration {
 	l.t.Helper()
 	began := time.Now()

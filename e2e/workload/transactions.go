@@ -21,7 +21,7 @@ import (
 // clientSet is a set of clients that run transactions over the same keys.
 type clientSet struct {
 	name string // for the Pacer
-	// All its clients start an operation at each beat. So they contend, although they leave the processor idle most of the time.
+	// All its clients start an operation in each interval. So they contend, although they leave the processor idle most of the time.
 	interval time.Duration
 	clients  []func(*txnClient)
 	// work names the operations that have to succeed in each round. The first has to succeed after each fault.
@@ -32,7 +32,7 @@ type clientSet struct {
 type Transactions struct {
 	// The exported fields may be changed between rounds.
 
-	// Pace replaces the beats of the workloads. A round then ends without waiting for every kind of operation to succeed.
+	// Pace replaces the intervals of the workloads. A round then ends without waiting for every kind of operation to succeed.
 	Pace Pacer
 	// ClockError bounds how far the wall clock of any node is from that of the clients.
 	ClockError time.Duration
@@ -128,7 +128,7 @@ func (l *Transactions) Run(round int) (finish func()) {
 	}
 }
 
-// AfterFault waits until every workload has gone on since a fault was mended.
+// AfterFault waits until every workload has gone on since a fault was healed.
 func (l *Transactions) AfterFault(name string, healed time.Time) {
 	l.t.Helper()
 	var work []string
@@ -218,7 +218,7 @@ type txnClient struct {
 	id   int
 	db   *client.DB
 	rnd  *rand.Rand
-	turn int // rises with each beat; a client takes its kinds of operations in turn
+	turn int // rises with each interval; a client takes its kinds of operations in turn
 }
 
 // awaitInterval reports whether the client is to go on. A random delay lets it meet the others at any of their steps,

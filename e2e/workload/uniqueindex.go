@@ -49,7 +49,7 @@ func indexBoundaries() (keys [][]byte) {
 func entryKey(name, user string) []byte { return []byte(namePrefix + name + "/" + user) }
 func userKey(user string) []byte        { return []byte(userPrefix + user) }
 
-// changeIndex chooses a change that a plain scan shows to be possible. The clients of one beat go for the same free name.
+// changeIndex chooses a change that a plain scan shows to be possible. The clients of one interval go for the same free name.
 func changeIndex(c *txnClient) {
 	taken, named := map[string]bool{}, map[string]bool{}
 	if !c.read("index: plain scan", func(ctx context.Context) error {
@@ -93,7 +93,7 @@ func setName(db *client.DB, tx *client.Txn, user string, named bool, name string
 	case old.Exists() != named:
 		return errDeclined
 	case named:
-		// A writer checks what it removes, or it could mend a broken index before an audit comes.
+		// A writer checks what it removes, or it could repair a broken index before an audit comes.
 		entries := db.Prefix(entryKey(string(old.Bytes), ""))
 		names, err := namesIn(tx, entries)
 		if err != nil {

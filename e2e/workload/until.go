@@ -14,7 +14,7 @@ import (
 // WaitTimeout is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
 const WaitTimeout = 90 * time.Second
 
-// Until repeats try, each for at most 5 s, until it succeeds, patience is over or ctx ends; it returns try's last
+// Until repeats try, each for at most 5 s, until it succeeds, timeout is over or ctx ends; it returns try's last
 // error.
 func Until(ctx context.Context, timeout time.Duration, try func(ctx context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -36,7 +36,7 @@ func Until(ctx context.Context, timeout time.Duration, try func(ctx context.Cont
 	}
 }
 
-// MustUntil repeats try until it succeeds; the test fails after Patience.
+// MustUntil repeats try until it succeeds; the test fails after WaitTimeout.
 func MustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
 	t.Helper()
 	if err := Until(t.Context(), WaitTimeout, try); err != nil {

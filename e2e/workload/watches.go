@@ -55,7 +55,7 @@ func (l *Transactions) watchWorkload(round int) (_ clientSet, judge func()) {
 	}, judge
 }
 
-// reportWatches fails if the checker has had nothing to judge: watches that only ever began anew would pass it.
+// reportWatches fails if the checker has had nothing to judge: watches that only ever began again would pass it.
 func (l *Transactions) reportWatches() {
 	l.t.Helper()
 	l.t.Logf("watches: %d changes were checked for holes, repetitions and disorder; %d resets", l.watched.changes, l.watched.resets)

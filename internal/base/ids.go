@@ -16,7 +16,7 @@ type StoreID uint64
 // String returns the short form used in every log line and command: n4.
 func (s StoreID) String() string { return "n" + strconv.FormatUint(uint64(s), 10) }
 
-// ShardID names one shard for its whole life; ids are allocated by the meta shard and never repeat. Zero means none.
+// ShardID names one shard for its whole lifetime; ids are allocated by the meta shard and never repeat. Zero means none.
 type ShardID uint64
 
 // MetaShard is the id of the shard over the system key space.

@@ -42,7 +42,7 @@ type AgreedConfig struct {
 //
 // Between surveys, the bounds advance with the monotonic clocks. A jump of the node's own wall clock thus has no effect until a
 // survey confirms it, however short the jump is. It also keeps each survey a picture of one moment. If the own clock were read
-// anew and compared with older readings of peers, two clocks that were wrong one after the other would make a majority.
+// again and compared with older readings of peers, two clocks that were wrong one after the other would make a majority.
 //
 // A node without peers follows its own clock. So does one that has not yet heard any, which Bounds.Clocks shows.
 type Agreed struct {

@@ -20,10 +20,10 @@ const (
 	// V1 is the first release.
 	V1 Version = 1
 	// V2 brings merge records that name the lineage of the left shard, and records of what peers have seen of a store.
-	// Beats of store liveness say how full a disk is. Stores keep the access document. Jobs say who asked for them.
+	// Heartbeats of store liveness say how full a disk is. Stores keep the access document. Jobs say who asked for them.
 	// Writes have sessions, batches span shards, and snapshots hold them. Rows expire, and steps modify them.
 	V2 Version = 2
-	// V3 brings the write-ahead log that a store keeps in segment files of its own. Beats of store liveness say how
+	// V3 brings the write-ahead log that a store keeps in segment files of its own. Heartbeats of store liveness say how
 	// fast a store takes writes.
 	V3 Version = 3
 	// V4 brings a hint about the priority of its writes in the header of a Raft log entry. A cluster that begins at V4 places its
@@ -40,7 +40,7 @@ const (
 	// Transactions read the past, add to binary counters, share commits, and may have up to 10 MiB.
 	V6 Version = 6
 	// V7 means that transactions read at a version. Shards apply raises of their timestamps, and commits with a given version.
-	// Stores record a ceiling of versions, and exchange it in beats of store liveness and in votes.
+	// Stores record a ceiling of versions, and exchange it in heartbeats of store liveness and in votes.
 	// An import of a keyspace can follow its source. Certificates may name a pod, and the meta shard and fences record when they were issued.
 	V7 Version = 7
 	// V8 means that a restore closes its target to clients. Replays begin and end a restore in a shard, whose applied state lists the
@@ -58,7 +58,7 @@ const (
 // String returns the number.
 func (v Version) String() string { return strconv.FormatUint(uint64(v), 10) }
 
-// Gate holds the version that the cluster has agreed on. A nil Gate allows everything that this binary speaks: tools and
+// Gate holds the version that the cluster has agreed on. A nil Gate allows everything that this binary supports: tools and
 // tests that have no cluster of mixed releases need none.
 type Gate struct{ active atomic.Uint32 }
 
@@ -94,7 +94,7 @@ func (g *Gate) Raise(v Version) bool {
 	}
 }
 
-// Range is what a binary speaks. The zero Range is that of the first release, which does not say.
+// Range is what a binary supports. The zero Range is that of the first release, which does not say.
 type Range struct{ Least, Greatest Version }
 
 // Own is the range of this binary.
@@ -116,7 +116,7 @@ func (r Range) String() string {
 	return fmt.Sprintf("%s to %s", r.Least, r.Greatest)
 }
 
-// Check says what to do if who does not speak the version that a cluster has reached.
+// Check says what to do if who does not support the version that a cluster has reached.
 func (r Range) Check(who string, cluster Version) error {
 	if r.Supports(cluster) {
 		return nil

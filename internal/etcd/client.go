@@ -63,7 +63,7 @@ type Client struct {
 	tls     *tls.Config
 	conns   []*grpc.ClientConn
 	current atomic.Int64           // index in conns
-	cluster atomic.Uint64          // the id in the first answer
+	cluster atomic.Uint64          // the id in the first response
 	token   atomic.Pointer[string] // nil: not logged in
 	// silences counts the watches that have timed out since the last changes arrived.
 	silences atomic.Int64

@@ -146,7 +146,7 @@ func (w *watch) close() {
 
 // WriteAfter returns the first change after a revision that a program has made. If there is none, it returns nil and the revision up to
 // which it has looked. It passes over the deletion of a key whose lease has ended, because that needs no writer. It fails with
-// ErrChangesLost if a compaction hides the answer.
+// ErrChangesLost if a compaction hides the response.
 func (c *Client) WriteAfter(ctx context.Context, revision int64) (write *pb.KeyValue, through int64, _ error) {
 	newest, err := c.newest(ctx, revision)
 	if err != nil {

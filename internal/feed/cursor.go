@@ -28,7 +28,7 @@ const (
 // Position is how far a reader has come with some keys. It means the same at every replica, and after splits and merges.
 type Position struct {
 	Phase     Phase
-	Timestamp uint64 // it has the changes that were applied up to this stamp, and no others
+	Timestamp uint64 // it has the changes that were applied up to this timestamp, and no others
 	Mark      uint64 // no change with a version up to this one will follow
 	Epoch     uint64 // Epoch.Version of the shard; 0: not known
 }

@@ -30,7 +30,7 @@ import (
 const (
 	// tolerance is the longest wait that is no delay. It allows for one time slice of Linux, and for the error of Go's timers.
 	tolerance = 4 * time.Millisecond
-	// linger is for how long after a request, a question, a hint or a read from the disk the governor expects another.
+	// linger is for how long after a request, a query, a hint or a read from the disk the governor expects another.
 	linger = 500 * time.Millisecond
 )
 

@@ -293,7 +293,7 @@ func (l *large) close() {
 	l.taken, l.closed = nil, true
 }
 
-// responses follows what the server sends, for the one thing that is of interest: where requests end, with an answer, or
+// responses follows what the server sends, for the one thing that is of interest: where requests end, with a response, or
 // because the server gives them up while the client still sends.
 type responses struct {
 	head [frameHeader]byte

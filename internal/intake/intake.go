@@ -19,7 +19,7 @@ import (
 type Config struct {
 	// Conns is the number of connections that may be open at once, Kept how many of them are for nodes alone.
 	Conns, Kept int
-	// MessageBytes bounds the messages under way from clients that are larger than a frame or so, all together, by the
+	// MessageBytes bounds the messages in flight from clients that are larger than a frame or so, all together, by the
 	// lengths that they announce.
 	MessageBytes int64
 	// MaxMessage is the length up to which the server takes a message. Longer ones are its to refuse.
@@ -418,7 +418,7 @@ func (c *conn) leave() {
 }
 
 // turnAway ends a connection none of whose requests was handed on, and says that, so that they can be made elsewhere. A client
-// that has too many of them is told so in answer to the request on stream, its first one; 0: it has made none.
+// that has too many of them is told so in response to the request on stream, its first one; 0: it has made none.
 //
 // The write may take as long as wait. That must be far longer than a busy machine delays a goroutine, because the write is not
 // even tried once its deadline has passed.

@@ -296,7 +296,7 @@ func TestAWholeRequestCountsUntilItIsAnswered(t *testing.T) {
 	s.must(w.WriteHeaders(header))
 	var a responses
 	if a.scan(out.Bytes(), mine); all.Used() == 0 {
-		t.Fatal("the beginning of an answer was taken for its end")
+		t.Fatal("the beginning of a response was taken for its end")
 	}
 	out.Reset()
 	header.EndStream = true

@@ -109,7 +109,7 @@ func (l *webListener) respondToProbe(c *opening) bool {
 
 // respondToPlainHTTP tells a browser that the address begins with https.
 func respondToPlainHTTP(c net.Conn) {
-	if _, err := c.Read(make([]byte, maxPlainRequest)); err != nil { // answered before it has sent all, it might not read the answer
+	if _, err := c.Read(make([]byte, maxPlainRequest)); err != nil { // answered before it has sent all, it might not read the response
 		return
 	}
 	writeLastResponse(c, nil, http.StatusBadRequest, "This address takes only HTTPS.\n")

@@ -177,8 +177,8 @@ func (o offer) apply(c *tls.Config) {
 	}
 }
 
-// greet opens an accepted connection on the terms of an offer. Who speaks plain and may not is given an
-// answer by tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
+// greet opens an accepted connection on the terms of an offer. Who speaks plain and may not is given a
+// response by tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
 func (t *TLS) greet(c net.Conn, o offer, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *rpc.AuthInfo, error) {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(c, first); err != nil {

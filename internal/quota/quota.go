@@ -27,7 +27,7 @@ type Kind uint8
 const (
 	Connections Kind = iota
 	Streams          // and single calls
-	Bytes            // of operations without an answer
+	Bytes            // of operations without a response
 	Requests         // a second
 	NumKinds
 )
@@ -210,7 +210,7 @@ func (a *Account) Refusal(k Kind) *Refusal {
 	return &Refusal{a.who, k, a.limits.Load()[k], a.all.cfg.Remedy(a.who, k), a}
 }
 
-// Room returns how many more bytes may be under way.
+// Room returns how many more bytes may be in flight.
 func (a *Account) Room() int64 {
 	if a == nil {
 		return None
@@ -218,7 +218,7 @@ func (a *Account) Room() int64 {
 	return a.limits.Load()[Bytes] - a.bytes.Load()
 }
 
-// Hold counts n bytes more as under way, or less. Those that ask for Room at the same time may together go beyond the limit,
+// Hold counts n bytes more as in flight, or less. Those that ask for Room at the same time may together go beyond the limit,
 // by one frame each.
 func (a *Account) Hold(n int64) {
 	if a != nil && n != 0 {
@@ -255,7 +255,7 @@ func (a *Account) Call(n int) (allowed bool) {
 	return true
 }
 
-// Refresh asks for the limits of all callers anew.
+// Refresh asks for the limits of all callers again.
 func (t *Table) Refresh() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -269,7 +269,7 @@ func (t *Table) Refresh() {
 type Usage struct {
 	Who    Who
 	Limits Limits
-	// Used has what is open or under way now, and the requests since the account was opened.
+	// Used has what is open or in flight now, and the requests since the account was opened.
 	Used [NumKinds]int64
 	// Refused counts since the account was opened.
 	Refused [NumKinds]uint64

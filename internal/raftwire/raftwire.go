@@ -20,8 +20,8 @@ type RaftMessage struct {
 	LeaseAck  LeaseAck
 }
 
-// LeaseAck is what a follower's answer says about the promise under which it was given: the epoch of the follower's store's
-// support of the leader's store, and the follower's commit index after the leader's message. Epoch 0: no stamp, and Commit
+// LeaseAck is what a follower's response says about the promise under which it was given: the epoch of the follower's store's
+// support of the leader's store, and the follower's commit index after the leader's message. Epoch 0: no lease ack, and Commit
 // is not carried.
 type LeaseAck struct{ Epoch, Commit uint64 }
 

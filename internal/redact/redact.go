@@ -83,7 +83,7 @@ var keyless = map[protoreflect.FullName]bool{
 	"cluster_id": true, "address": true, "http_address": true, "version": true, "labels": true, "settings": true,
 }
 
-// Message redacts an answer of AdminService in place. It takes every field of bytes for a routing key and every string for
+// Message redacts a response of AdminService in place. It takes every field of bytes for a routing key and every string for
 // a text, so a field that is added later is covered too.
 func (k *Keys) Message(m proto.Message) {
 	r := m.ProtoReflect()

@@ -95,7 +95,7 @@ func (c *Conn) awaitRedial(ctx context.Context) {
 	}
 }
 
-// Caller is the end that dials: it names its cluster on what it asks, and takes no answer of another one.
+// Caller is the end that dials: it names its cluster on what it asks, and takes no response of another one.
 type Caller struct {
 	cluster atomic.Pointer[base.ClusterID] // nil until one has answered
 	met     func(*MisdirectedError)
@@ -128,7 +128,7 @@ func (c *Caller) To(cc *Conn, node base.StoreID) grpc.ClientConnInterface {
 func (c *Caller) judge(addr string, want, got Identity) error {
 	if want.Cluster.IsZero() && !got.Cluster.IsZero() {
 		c.cluster.CompareAndSwap(nil, &got.Cluster)
-		want.Cluster = c.Cluster() // another answer may have been faster
+		want.Cluster = c.Cluster() // another response may have been faster
 	}
 	return c.compare(addr, want, got)
 }

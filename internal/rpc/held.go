@@ -11,13 +11,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Held is an answer for a gRPC server made with ServerOptions whose bytes somebody counts: gRPC takes an answer at once and
+// Held is a response for a gRPC server made with ServerOptions whose bytes somebody counts: gRPC takes a response at once and
 // keeps it until the client has read it.
 type Held struct {
 	Message proto.Message
-	// Gone is called once, when the encoded answer is no longer in memory. It must not block.
+	// Gone is called once, when the encoded response is no longer in memory. It must not block.
 	Gone func()
-	// Call is the context of the call, or nil. If the client cancels the call during the send, gRPC can accept the answer and then
+	// Call is the context of the call, or nil. If the client cancels the call during the send, gRPC can accept the response and then
 	// drop it without releasing it. Without Call, only the garbage collector then calls Gone.
 	Call context.Context
 }
@@ -42,11 +42,11 @@ func (h *Held) marshal() (mem.BufferSlice, error) {
 	return mem.BufferSlice{&callBuffer{Buffer: mem.NewBuffer(buf, pool), call: h.Call, gone: pool.gone}}, nil
 }
 
-// callBuffer notices an answer that gRPC drops. A unary handler cannot do that, because it returns before the send.
+// callBuffer notices a response that gRPC drops. A unary handler cannot do that, because it returns before the send.
 //
-// gRPC frees its first reference when it has queued the answer, and before it ends the call. If the call is still live then, the
-// answer is ahead of any cancellation in gRPC's queue, and gRPC releases it. Otherwise the client will never get it. Later calls
-// of Free tell nothing, because the context of a call also ends while a slow client is reading the answer.
+// gRPC frees its first reference when it has queued the response, and before it ends the call. If the call is still live then, the
+// response is ahead of any cancellation in gRPC's queue, and gRPC releases it. Otherwise the client will never get it. Later calls
+// of Free tell nothing, because the context of a call also ends while a slow client is reading the response.
 type callBuffer struct {
 	mem.Buffer
 	call  context.Context

@@ -24,9 +24,9 @@ func TestAResponseIsGoneIfItsCallIsCanceledDuringTheSend(t *testing.T) {
 		data.Free() // the send returns
 		cancel()    // the call ends
 		reader := data.Reader()
-		data.Free() // the writer has taken the answer from the queue
+		data.Free() // the writer has taken the response from the queue
 		if (gone == 1) != canceled {
-			t.Errorf("canceled %t: Gone was called %d times before the answer was written", canceled, gone)
+			t.Errorf("canceled %t: Gone was called %d times before the response was written", canceled, gone)
 		}
 		if reader.Close(); gone != 1 {
 			t.Errorf("canceled %t: Gone was called %d times", canceled, gone)

@@ -23,15 +23,15 @@ const (
 	incarnationKey = "shardd-incarnation"
 
 	AnyCluster = "any"
-	noCluster  = "none" // the answer of a node that belongs to none yet
+	noCluster  = "none" // the response of a node that belongs to none yet
 )
 
-// Identity is a node of a cluster. As what a caller means, zero fields are "any"; in an answer a zero cluster is that of a
+// Identity is a node of a cluster. As what a caller means, zero fields are "any"; in a response a zero cluster is that of a
 // node which belongs to none yet.
 type Identity struct {
 	Cluster     base.ClusterID
 	Node        base.StoreID
-	Incarnation uint64 // in answers only
+	Incarnation uint64 // in responses only
 }
 
 // String names node and cluster.
@@ -71,7 +71,7 @@ func HeaderOf(id Identity) metadata.MD {
 		incarnationKey, strconv.FormatUint(id.Incarnation, 10))
 }
 
-// saidIn reads the headers of an answer; false if they name no node.
+// saidIn reads the headers of a response; false if they name no node.
 func saidIn(md metadata.MD) (id Identity, ok bool) {
 	one := func(key string) string {
 		if v := md.Get(key); len(v) > 0 {

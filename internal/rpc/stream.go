@@ -40,7 +40,7 @@ const (
 	// OpsService is the name of the gRPC service of these streams.
 	OpsService = "shardd.v1.Ops"
 
-	// The first frame each way: 8 bytes magic, u16 least and u16 greatest protocol version that the sender speaks.
+	// The first frame each way: 8 bytes magic, u16 least and u16 greatest protocol version that the sender supports.
 	opsMagic    = "SHARDOPS"
 	opsPreamble = len(opsMagic) + 4
 	opsProtoMin = 1
@@ -54,7 +54,7 @@ type grpcStream interface {
 	RecvMsg(m any) error
 }
 
-// Stream carries raw frames of operations and answers, in order, both ways. One goroutine may send while another
+// Stream carries raw frames of operations and responses, in order, both ways. One goroutine may send while another
 // receives; several may send. When either fails the stream is done.
 type Stream struct {
 	s      grpcStream
@@ -94,7 +94,7 @@ const openTimeout = 3 * time.Second
 
 // OpenBatch opens a stream of operations to a node, over a connection made with DialOptions. It waits until the node
 // has greeted, so that nothing was sent on a stream that a node refuses, for example while it starts: an operation
-// that waited for the stream is then known not to have happened. ctx bounds the life of the stream.
+// that waited for the stream is then known not to have happened. ctx bounds the lifetime of the stream.
 func OpenBatch(ctx context.Context, cc grpc.ClientConnInterface, class Class) (*Stream, error) {
 	name := "Client"
 	if class == ClassNode {

@@ -168,7 +168,7 @@ func handshakeError(err error) error {
 	return fmt.Errorf(FailedTLS+"%w", err)
 }
 
-// Read says what an alert means that comes instead of the first answer: in TLS 1.3 the dialler is done before the other end
+// Read says what an alert means that comes instead of the first response: in TLS 1.3 the dialler is done before the other end
 // has looked at its certificate.
 func (c *Sealed) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)

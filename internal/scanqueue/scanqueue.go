@@ -260,7 +260,7 @@ func (q *Queue) Do(ctx context.Context, p Page) error {
 	return nil
 }
 
-// Wake tells the queue that a Room may no longer be full.
+// Wake tells the queue that a Budget may no longer be full.
 func (q *Queue) Wake() {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -36,7 +36,7 @@ func SetOutcome(span trace.Span, outcome string, failed bool) {
 	}
 }
 
-// Failed reports whether an answer marks its span as an error. Results and redirections are part of normal work.
+// Failed reports whether a response marks its span as an error. Results and redirections are part of normal work.
 func Failed(c wire.Code) bool {
 	switch c {
 	case wire.OK, wire.NotFound, wire.ConditionFailed, wire.NotLeader, wire.EpochMismatch, wire.ShardNotFound:

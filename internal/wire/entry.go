@@ -53,15 +53,15 @@ const entryVersion = 1
 
 // EntryHeaderSize is the fixed part of a log entry's data, in bytes:
 //
-//	0 u8 layout version | 1 u8 kind | 2 u8 hint | 3 u8 reserved | 4 u32 operations | 8 u64 proposal id | 16 u64 version stamp
+//	0 u8 layout version | 1 u8 kind | 2 u8 hint | 3 u8 reserved | 4 u32 operations | 8 u64 proposal id | 16 u64 timestamp
 //	24 operations, each exactly as it came on the wire
 //
 // An empty entry (no data at all) is raft's own: a new leader's first, or a refused conf change.
 const EntryHeaderSize = 24
 
 // EntryHeader describes one log entry. Proposal is unique among the proposals of one store incarnation; waiters are
-// found by (term, index) as well as by it. Stamp is the leader's wall clock, by which rows expire. For versions apply raises
-// it above the shard's last stamp, and each operation takes the next one.
+// found by (term, index) as well as by it. Timestamp is the leader's wall clock, by which rows expire. For versions apply raises
+// it above the shard's last timestamp, and each operation takes the next one.
 type EntryHeader struct {
 	Kind      EntryKind
 	Hint      EntryHint
@@ -158,11 +158,11 @@ const (
 	ingestFixed   = 1 + 5*8 + 4
 )
 
-// Ingest fills an empty span with rows that each replica has staged as tables. Without rows it only raises the shard's stamp.
+// Ingest fills an empty span with rows that each replica has staged as tables. Without rows it only raises the shard's timestamp.
 type Ingest struct {
 	ID          uint64 // of the staged tables
 	Version     uint64 // of all rows
-	Now         uint64 // the time of the proposal, as a stamp; the shard's stamp rises to it too
+	Now         uint64 // the time of the proposal, as a timestamp; the shard's timestamp rises to it too
 	Rows, Bytes uint64 // Bytes of keys and values
 	Span        Span
 }

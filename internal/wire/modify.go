@@ -64,7 +64,7 @@ func (s *Sub) NewValue(stored []byte) (_ []byte, why Cause, ok bool) {
 // Number encodes the operand of Add, Max or Min. It is also the payload of the OK of a Batch that has only such a step.
 func Number(n int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(n)) }
 
-// NumberOf is the reverse of Number. An answer leaves out a 0.
+// NumberOf is the reverse of Number. A response leaves out a 0.
 func NumberOf(b []byte) int64 {
 	if len(b) != 8 {
 		return 0
@@ -176,14 +176,14 @@ func (c Cause) String() string {
 	return "the condition does not hold"
 }
 
-// MaxReturnedValue bounds the value that a Failure carries, in bytes. No limit counts the answers of writes while they wait.
+// MaxReturnedValue bounds the value that a Failure carries, in bytes. No limit counts the responses of writes while they wait.
 const MaxReturnedValue = 4 << 10
 
 // Failure is the payload of ConditionFailed: u8 cause | u24 step | value.
 type Failure struct {
 	Cause Cause
 	Step  uint32
-	Value []byte // with FlagReturnValue; nil if the key is absent, the value empty or too large, or the answer recorded
+	Value []byte // with FlagReturnValue; nil if the key is absent, the value empty or too large, or the response recorded
 }
 
 // Encode returns the payload.
@@ -212,7 +212,7 @@ func KeyOfStep(steps []byte, n uint32) (key []byte) {
 	return key
 }
 
-// CutExpiry takes the expiry off the payload of a Get with FlagExpiry, after its stamps if it has any.
+// CutExpiry takes the expiry off the payload of a Get with FlagExpiry, after its timestamps if it has any.
 func (resp *Response) CutExpiry() uint64 {
 	n := max(len(resp.Payload)-8, 0)
 	expiry := uint64(NumberOf(resp.Payload[n:]))

@@ -1,6 +1,6 @@
-// Package wire is the byte format that clients, nodes and the raft log share: operations, answers and log entries.
+// Package wire is the byte format that clients, nodes and the raft log share: operations, responses and log entries.
 //
-// A frame is a concatenation of operations (towards a node) or answers (towards a client), each with a fixed header.
+// A frame is a concatenation of operations (towards a node) or responses (towards a client), each with a fixed header.
 // The bytes of a write on the wire are its bytes in the log entry, so a node never decodes and encodes a value on the
 // write path. All integers are big-endian. Every length is checked before anything is sliced; decoded keys and values
 // point into the frame.
@@ -44,7 +44,7 @@ const (
 	FlagResent uint8 = 1 << 6
 	// FlagNoWait has a Prepare refused that would have to wait for a lock. It shares its bit with FlagResent.
 	FlagNoWait uint8 = 1 << 6
-	// FlagTimestamps has the answer of a Get or Scan end with Stamps.
+	// FlagTimestamps has the response of a Get or Scan end with Timestamps.
 	FlagTimestamps uint8 = 1 << 7
 )
 
@@ -96,7 +96,7 @@ type Op struct {
 	Trace *TraceContext
 	// After is the version above which a write must commit. It is no part of the encoding; see Seen.
 	After Seen
-	// Began is the stamp at which a read first had to wait at this node, or 0. It is no part of the encoding either.
+	// Began is the timestamp at which a read first had to wait at this node, or 0. It is no part of the encoding either.
 	Began uint64
 	// Owner says whose share of the CPU a scan uses, and is 0 for the cluster's own scans. Append does not encode it; see AppendScanTag.
 	Owner uint32
@@ -128,7 +128,7 @@ func (o *Op) AnyReplica() bool { return o.Flags&flagsAnyReplica != 0 && o.Code.I
 
 const clusterSize = len(base.ClusterID{})
 
-// ErrTruncated marks a frame that ends inside an operation or answer.
+// ErrTruncated marks a frame that ends inside an operation or response.
 var ErrTruncated = errors.New("frame ends inside an operation")
 
 // ErrInvalid marks an operation that no retry can make valid; the wrapping error names the field and the limit.
@@ -356,7 +356,7 @@ const (
 	TimedOut        Code = 10 // a read that got no quorum in time, or a write that never was proposed
 	Failed          Code = 11 // payload: e.g. a checksum mismatch on disk, or a faulted replica
 	DiskFull        Code = 12 // a write that adds bytes, for which there is no room; Arg: DiskFullForGood; payload: what still works
-	Expired         Code = 13 // the shard does not take the stamp of the Session; Arg: one that it takes. Says nothing of earlier copies
+	Expired         Code = 13 // the shard does not take the timestamp of the Session; Arg: one that it takes. Says nothing of earlier copies
 	Sealed          Code = 14 // a Prepare that is not above the shard's seal floor; Arg: that floor
 )
 
@@ -377,32 +377,32 @@ func (c Code) String() string {
 	return fmt.Sprintf("code(%d)", uint8(c))
 }
 
-// FlagMore on a scan answer says that the page was cut by its bounds: rows may remain in this shard.
+// FlagMore on a scan response says that the page was cut by its bounds: rows may remain in this shard.
 const FlagMore uint8 = 1
 
-// FlagNext on a scan answer says that its payload ends with Arg bytes of the key at which its work ended; see Answer.Page.
+// FlagNext on a scan response says that its payload ends with Arg bytes of the key at which its work ended; see Response.Page.
 const FlagNext uint8 = 1 << 1
 
-// FlagDenied on an Invalid answer says that the caller is not allowed to do this. Clients that do not know the flag end the
+// FlagDenied on an Invalid response says that the caller is not allowed to do this. Clients that do not know the flag end the
 // operation all the same.
 const FlagDenied uint8 = 1 << 2
 
-// FlagMisrouted on an Invalid answer says that a key is outside the shard's range, although the epochs agree. It shares its bit
+// FlagMisrouted on an Invalid response says that a key is outside the shard's range, although the epochs agree. It shares its bit
 // with FlagOverloaded.
 const FlagMisrouted uint8 = 1 << 7
 
-// FlagRecorded on the answer of a write says that it comes from the record of its session.
+// FlagRecorded on the response of a write says that it comes from the record of its session.
 const FlagRecorded uint8 = 1 << 3
 
-// FlagLocked on a Busy answer says that a batch over several shards, or a claim, is in the way. On a Sealed answer to a Prepare, it
+// FlagLocked on a Busy response says that a batch over several shards, or a claim, is in the way. On a Sealed response to a Prepare, it
 // says that a read snapshot keeps stamped puts out for a moment (C7).
 const FlagLocked uint8 = 1 << 4
 
 // FlagDue comes with FlagLocked if a read needs a log entry first, and Arg is its Op.Began from then on. The payload is the Value of an
-// Expire if expired rows are in the way. Without one, the shard's timestamp has to rise. Such an answer never leaves its node.
+// Expire if expired rows are in the way. Without one, the shard's timestamp has to rise. Such a response never leaves its node.
 const FlagDue uint8 = 1 << 5
 
-// FlagTooLate on a Busy answer says that the queue for the request's keys is too long to serve it before its timeout.
+// FlagTooLate on a Busy response says that the queue for the request's keys is too long to serve it before its timeout.
 const FlagTooLate uint8 = 1 << 6
 
 // FlagContended on the result of a Get with FlagTimestamps says that a writer of the key is waiting, so the row is about to change.
@@ -413,23 +413,23 @@ const FlagContended uint8 = 1 << 6
 // bit with FlagRecorded.
 const FlagUnordered uint8 = 1 << 3
 
-// IsLocked reports whether the answer at the front of b, which has a whole header, has FlagLocked.
+// IsLocked reports whether the response at the front of b, which has a whole header, has FlagLocked.
 func IsLocked(b []byte) bool { return b[5]&FlagLocked != 0 }
 
-// ResponseHeaderSize is the fixed part of an answer, in bytes:
+// ResponseHeaderSize is the fixed part of a response, in bytes:
 //
-//	0 u32 length of the whole answer | 4 u8 code | 5 u8 flags | 6 u16 Lag | 8 u64 request id | 16 u64 arg
+//	0 u32 length of the whole response | 4 u8 code | 5 u8 flags | 6 u16 Lag | 8 u64 request id | 16 u64 arg
 //	24 u64 epoch version that served it | 32 payload
 const ResponseHeaderSize = 32
 
-// MaxResponseSize bounds one answer, in bytes; scan pages are cut well below it.
+// MaxResponseSize bounds one response, in bytes; scan pages are cut well below it.
 const MaxResponseSize = 16 << 20
 
 // Response is the outcome of one operation:
 //
 //	OK of Get      Arg = version, Payload = user value
 //	OK of Scan     Payload = rows (see Row), FlagMore; with FlagNext then Arg bytes of a key (see Page)
-//	OK of writes   Arg = version stamp given to the write
+//	OK of writes   Arg = timestamp given to the write
 type Response struct {
 	Code    Code
 	Flags   uint8
@@ -455,7 +455,7 @@ func (resp *Response) Page() (rows, next []byte) {
 // Size returns the encoded size in bytes.
 func (resp *Response) Size() int { return ResponseHeaderSize + len(resp.Payload) }
 
-// Append encodes the answer at the end of buf.
+// Append encodes the response at the end of buf.
 func (resp *Response) Append(buf []byte) []byte {
 	buf = resp.AppendHeader(buf, len(resp.Payload))
 	return append(buf, resp.Payload...)
@@ -470,10 +470,10 @@ func (resp *Response) AppendHeader(buf []byte, n int) []byte {
 	return binary.BigEndian.AppendUint64(buf, resp.Version)
 }
 
-// CodeOf returns the code of the answer at the front of b, which has a whole header.
+// CodeOf returns the code of the response at the front of b, which has a whole header.
 func CodeOf(b []byte) Code { return Code(b[4]) }
 
-// DecodeResponse reads the answer at the front of b into a and returns what follows; Payload points into b.
+// DecodeResponse reads the response at the front of b into resp and returns what follows; Payload points into b.
 func DecodeResponse(b []byte, resp *Response) (rest []byte, err error) {
 	if len(b) < ResponseHeaderSize {
 		return nil, fmt.Errorf("only %d bytes are left, but a response needs at least %d: %w", len(b), ResponseHeaderSize, ErrTruncated)

@@ -347,13 +347,13 @@ func TestFrameOfResponsesRoundTrips(t *testing.T) {
 			inPlace = append(inPlace, want[i].Payload...)
 		}
 		if !bytes.Equal(frame, inPlace) {
-			t.Fatal("an answer built in place differs")
+			t.Fatal("a response built in place differs")
 		}
 		for i, w := range want {
 			var got Response
 			for cut := range w.Size() {
 				if _, err := DecodeResponse(frame[:cut], &got); !errors.Is(err, ErrTruncated) {
-					t.Fatalf("answer %d cut at %d: %v", i, cut, err)
+					t.Fatalf("response %d cut at %d: %v", i, cut, err)
 				}
 			}
 			var err error

@@ -9,29 +9,29 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// A batch over several shards is cut into parts, and has happened once every part is prepared (docs/design/atomic.md).
-// The operations on parts:
+// A batch over several shards is divided into participants, and has happened once every participant is prepared (docs/design/atomic.md).
+// The operations on participants:
 //
-//	Prepare  Key = the part's anchor, Value = Part, Arg = owner of a claim or 0. OK: Arg = its stamp
-//	Seal     Key = the part's anchor, Value = TxnID, Arg = its number. OK: Payload = the Part without its steps.
+//	Prepare  Key = the participant's anchor, Value = Participant, Arg = owner of a claim or 0. OK: Arg = its timestamp
+//	Seal     Key = the participant's anchor, Value = TxnID, Arg = its number. OK: Payload = the Participant without its steps.
 //	         NotFound: it is not prepared and never will be, or the batch is over
 //	Resolve  Key = any key of the shard, Value = TxnID, Arg = version of the batch, 0 to abort. OK: Payload = the shard's end
 //	Forget   Key = any key of the shard, Value = TxnIDs of batches that are resolved everywhere
-//	Settle   Key = the head's anchor, Session; Arg and Value as Arg and Payload of the ConditionFailed that is to be recorded
+//	Settle   Key = the primary's anchor, Session; Arg and Value as Arg and Payload of the ConditionFailed that is to be recorded
 
-// TxnID names one try of a batch: u64 born | 8 random bytes.
+// TxnID names one attempt of a batch: u64 born | 8 random bytes.
 type TxnID [16]byte
 
-// Born returns the stamp that the try is compared by with the seal floor of a shard.
+// Born returns the timestamp that the attempt is compared by with the seal floor of a shard.
 func (id TxnID) Born() uint64 { return binary.BigEndian.Uint64(id[:]) }
 
 // String returns the random half, which is enough for people.
 func (id TxnID) String() string { return hex.EncodeToString(id[8:]) }
 
-// ParticipantState says what a record knows of its part.
+// ParticipantState says what a record knows of its participant.
 type ParticipantState uint8
 
-// States of a part. An aborted part has no record.
+// States of a participant. An aborted participant has no record.
 const (
 	ParticipantPiece     ParticipantState = 0 // steps that a split has cut off from the anchor, where the state is kept
 	ParticipantPrepared  ParticipantState = 1
@@ -44,24 +44,24 @@ func (s ParticipantState) String() string { return [...]string{"piece", "prepare
 // Limits of one batch.
 const (
 	MaxParticipants = 1024
-	MaxSpanBytes    = 1 << 20 // of the bounds of all its parts
+	MaxSpanBytes    = 1 << 20 // of the bounds of all its participants
 	MaxClientLen    = 255
 )
 
 // Participant is the value of a Prepare, and the record that a shard keeps of it:
 //
-//	0 u8 layout | 1 u8 state | 2 id | 18 u16 number | 20 u64 version | 28 u32 patience in ms | 32 u64 coordinator
+//	0 u8 layout | 1 u8 state | 2 id | 18 u16 number | 20 u64 version | 28 u32 recovery timeout in ms | 32 u64 coordinator
 //	40 session | 64 u16 spans | 66 u8 client length | client | spans x { u16 length | start | u16 length | end } | steps
 type Participant struct {
 	State           ParticipantState
 	ID              TxnID
-	Number          uint16        // in key order; part 0 is the head
-	Version         uint64        // prepared: the stamp of the Prepare. Committed: the version of the batch
+	Number          uint16        // in key order; participant 0 is the primary
+	Version         uint64        // prepared: the timestamp of the Prepare. Committed: the version of the batch
 	RecoveryTimeout time.Duration // for how long recovery leaves the batch to its coordinator
 	Coordinator     base.StoreID
 	Client          string  // who asked for the batch, for people
-	Session         Session // of the batch, in the head; zero: it has none
-	Spans           []Span  // in the head those of all parts; in the others the head's and their own
+	Session         Session // of the batch, in the primary; zero: it has none
+	Spans           []Span  // in the primary those of all participants; in the others the primary's and their own
 	Steps           []byte  // whose keys are locked; none once it is resolved in this shard
 }
 
@@ -71,10 +71,10 @@ const (
 	participantSessionOffset = 40
 )
 
-// Span returns the span that holds all keys of the part. Its start is the part's anchor.
+// Span returns the span that holds all keys of the participant. Its start is the participant's anchor.
 func (p *Participant) Span() Span { return p.Spans[min(p.Number, 1)] }
 
-// Append encodes the part at the end of buf.
+// Append encodes the participant at the end of buf.
 func (p *Participant) Append(buf []byte) []byte {
 	buf = append(append(buf, participantLayout, byte(p.State)), p.ID[:]...)
 	buf = binary.BigEndian.AppendUint16(buf, p.Number)
@@ -90,7 +90,7 @@ func (p *Participant) Append(buf []byte) []byte {
 	return append(buf, p.Steps...)
 }
 
-// Encode returns the encoded part.
+// Encode returns the encoded participant.
 func (p *Participant) Encode() []byte {
 	n := participantFixedSize + len(p.Client) + len(p.Steps)
 	for _, s := range p.Spans {
@@ -99,7 +99,7 @@ func (p *Participant) Encode() []byte {
 	return p.Append(make([]byte, 0, n))
 }
 
-// DecodeParticipant reads a part that takes all of b, and points into b. It does not look at the steps. Errors wrap ErrInvalid.
+// DecodeParticipant reads a participant that takes all of b, and points into b. It does not look at the steps. Errors wrap ErrInvalid.
 func DecodeParticipant(b []byte) (Participant, error) {
 	if len(b) > 1 && (b[0] != participantLayout || ParticipantState(b[1]) > ParticipantCommitted) {
 		return Participant{}, fmt.Errorf("the two-phase commit record has layout version %d and state %d: %w", b[0], b[1], ErrUnknown)
@@ -131,7 +131,7 @@ func DecodeParticipant(b []byte) (Participant, error) {
 	return p, nil
 }
 
-// stepsOfParticipant returns the steps of a valid encoded part. Unlike DecodeParticipant, it allocates nothing.
+// stepsOfParticipant returns the steps of a valid encoded participant. Unlike DecodeParticipant, it allocates nothing.
 func stepsOfParticipant(b []byte) []byte {
 	if len(b) < participantFixedSize || len(b) < participantFixedSize+int(b[66]) {
 		return nil

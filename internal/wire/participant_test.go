@@ -60,7 +60,7 @@ func checkAtomicOp(t *testing.T, b []byte) {
 		}
 	}
 	if p, err := DecodeParticipant(op.Value); op.Code == OpPrepare && (err != nil || !bytes.Equal(p.Encode(), op.Value)) {
-		t.Fatalf("%x: the part changes when it is encoded again: %v", raw, err)
+		t.Fatalf("%x: the participant changes when it is encoded again: %v", raw, err)
 	}
 }
 

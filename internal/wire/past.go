@@ -38,7 +38,7 @@ const (
 // IsPresent reports whether the mode reads the present rows, and so waits for all locks.
 func (m PastMode) IsPresent() bool { return m == Present || m == Recheck || m == ReadLatest }
 
-// IsVersioned reports whether the mode returns the rows at a version. The Stamps of its result have that version as Before.
+// IsVersioned reports whether the mode returns the rows at a version. The Timestamps of its result have that version as Before.
 func (m PastMode) IsVersioned() bool { return m == PastRead || m == ReadAt || m == ReadLatest }
 
 const (
@@ -92,7 +92,7 @@ func (o *Op) ReadsPage() bool { return o.Code == OpScan && o.Past != PastProbe }
 // AsksFormerReplica reports whether the operation is a PastRead without a shard.
 func (o *Op) AsksFormerReplica() bool { return o.Past == PastRead && o.Shard == 0 }
 
-// NoteWait prepares a read for its next attempt, after an answer with FlagLocked.
+// NoteWait prepares a read for its next attempt, after a response with FlagLocked.
 func (o *Op) NoteWait(resp *Response) {
 	if resp.Flags&FlagDue != 0 || o.Past == PastProbe {
 		o.Began = resp.Arg

@@ -6,7 +6,7 @@ package wire
 // an operation enter the Raft log, and Validate rejects it. Op.Low stands for it everywhere else.
 const FlagLowPriority uint8 = 1 << 4
 
-// FlagOverloaded on a Busy answer says that the shard has more writes than it can serve in time. The sender should keep fewer
+// FlagOverloaded on a Busy response says that the shard has more writes than it can serve in time. The sender should keep fewer
 // writes in flight to it.
 const FlagOverloaded uint8 = 1 << 7
 

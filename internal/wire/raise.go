@@ -8,9 +8,9 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// An OpRaise raises the shard's timestamp to Arg, so that all later writes get higher versions. Unlike the Stamp of an entry, it expires no
-// row. Its key and epoch are ignored. Only the first operation of an entry may have an Arg or a Value. The Value is empty, or the lowest
-// version at which an open intent may still commit. An entry without such a Value says that there is no such intent.
+// An OpRaise raises the shard's timestamp to Arg, so that all later writes get higher versions. Unlike the timestamp of an entry, it
+// expires no row. Its key and epoch are ignored. Only the first operation of an entry may have an Arg or a Value. The Value is empty,
+// or the lowest version at which an open intent may still commit. An entry without such a Value says that there is no such intent.
 
 // RaiseOp returns an OpRaise. intent may be 0.
 func RaiseOp(shard base.ShardID, floor, intent uint64) Op {
@@ -67,8 +67,8 @@ func (o *Op) LeastVersion() uint64 {
 	return 0
 }
 
-// TimestampAfter returns at least the timestamp that a shard has after an entry, if it had at most before. A timestamp is used up only by an
-// operation or a step, and neither is smaller than SubHeaderSize. The leader puts an Op.LeastVersion into an OpRaise.
+// TimestampAfter returns at least the timestamp that a shard has after an entry, if it had at most before. A timestamp is used up only
+// by an operation or a step, and neither is smaller than SubHeaderSize. The leader puts an Op.LeastVersion into an OpRaise.
 func TimestampAfter(before uint64, data []byte) uint64 {
 	switch KindOf(data) {
 	case EntryData:

@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// Session names a write, so that all its copies have one effect and one answer (docs/design/atomic.md#sessions). It is
+// Session names a write, so that all its copies have one effect and one response (docs/design/atomic.md#sessions). It is
 // either a slot of a client, or a RequestID.
 type Session struct {
 	Slot     uint64 // random; a client uses it for one write at a time
 	Sequence uint64 // rises with each write in the slot
-	Born     uint64 // a version stamp of about the time of the write, the same in all copies
+	Born     uint64 // a timestamp of about the time of the write, the same in all copies
 }
 
 // SlotsPerRecord is the number of neighbouring slots that share a stored record: those that differ in their lowest bits.
@@ -31,7 +31,7 @@ func decodeSession(b []byte) Session {
 	return Session{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), binary.BigEndian.Uint64(b[16:])}
 }
 
-// SessionStep returns the step by which a Prepare stands for the write of a session slot, as the head of that write would. anchor is
+// SessionStep returns the step by which a Prepare stands for the write of a session slot, as the primary of that write would. anchor is
 // the lowest key of the write. So several writes can share one two-phase commit.
 func SessionStep(anchor []byte, s Session) Sub {
 	return Sub{Code: OpSession, Key: anchor, Value: s.append(nil)}
@@ -47,10 +47,10 @@ func SessionsOf(steps []byte) (out []Session) {
 	return out
 }
 
-// TimestampSecond is a second in version stamps, which count milliseconds above their low 16 bits.
+// TimestampSecond is a second in timestamps, which count milliseconds above their low 16 bits.
 const TimestampSecond = 1000 << 16
 
-// TimestampAt returns the version stamp of a time. A clock before 1970 must not wrap around and use up all stamps.
+// TimestampAt returns the timestamp of a time. A clock before 1970 must not wrap around and use up all timestamps.
 func TimestampAt(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
 
 // TimeOf is the reverse of TimestampAt.
@@ -59,18 +59,18 @@ func TimeOf(timestamp uint64) time.Time { return time.UnixMilli(int64(timestamp 
 // Timestamps end the payload of the OK or NotFound of a read with FlagTimestamps. Between two reads no row has come and gone if
 // Removed of the second is not above Before of the first.
 type Timestamps struct {
-	Before  uint64 // the read has seen everything up to this stamp of the shard
+	Before  uint64 // the read has seen everything up to this timestamp of the shard
 	Removed uint64 // it has seen no removal of the keys that it read above this one
 }
 
 const timestampsSize = 16
 
-// Append encodes the stamps at the end of buf.
+// Append encodes the timestamps at the end of buf.
 func (s Timestamps) Append(buf []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(buf, s.Before), s.Removed)
 }
 
-// CutTimestamps takes the stamps off the payload. If it is too short to have any, the result proves nothing.
+// CutTimestamps takes the timestamps off the payload. If it is too short to have any, the result proves nothing.
 func (resp *Response) CutTimestamps() Timestamps {
 	n := len(resp.Payload) - timestampsSize
 	if n < 0 {

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/keyspace/users"
 )
 
-// A check reads a snapshot of the rows, so writes and the sweep can go on. It scans each table once. Versions and current rows
+// A check reads a snapshot of the rows, so writes and the purge can go on. It scans each table once. Versions and current rows
 // have the same order, and are compared as they pass. For the other tables it looks up the rows that a row refers to, a batch at a
 // time, and then counts whether any rows are left over. Its memory therefore does not depend on the size of the keyspace.
 
@@ -343,7 +343,7 @@ func (c *checker) checkCurrent(key []byte, m, newest rows.Meta) {
 	})
 }
 
-// checkChanges checks that the history has no gap from the sweep or the activation up to the head.
+// checkChanges checks that the history has no gap from the purge or the activation up to the head.
 func (c *checker) checkChanges(ctx context.Context) error {
 	if !c.hasHead {
 		return nil

@@ -158,7 +158,7 @@ func (s *Manager) giveBirth(ctx context.Context, name string, r rows.Tables, h r
 	if err := r.NewBatch(&h).Commit(ctx, &h); err != nil {
 		return err
 	}
-	// Any request starts the sequencer, which may have leases to expire and rows to sweep.
+	// Any request starts the sequencer, which may have leases to expire and rows to purge.
 	_, err = s.cfg.Served.Configure(ctx, name, &pb.KeyspaceLimits{})
 	return err
 }

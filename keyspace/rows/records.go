@@ -410,7 +410,7 @@ func (e *Entry) SetVersion(row []byte) (err error) {
 // IsDamage reports whether an error says that rows are damaged.
 func IsDamage(err error) bool { return status.Code(err) == codes.DataLoss }
 
-// Cursor returns the position of the next change that the sweep has to look at. ok is false if the sweep is complete.
+// Cursor returns the position of the next change that the purge has to look at. ok is false if the purge is complete.
 func (h *Head) Cursor() (at Position, ok bool) {
 	if h.Purged.Rev < h.Compacted {
 		return h.Purged, true
@@ -418,5 +418,5 @@ func (h *Head) Cursor() (at Position, ok bool) {
 	return h.Pruned, h.Pruned.Rev <= h.Compacted
 }
 
-// ErrVersionMissing means that a version row is absent. Unless the sweep has deleted it, the keyspace is damaged.
+// ErrVersionMissing means that a version row is absent. Unless the purge has deleted it, the keyspace is damaged.
 var ErrVersionMissing = Damage("a version row is missing")

@@ -1,5 +1,5 @@
 // Package fitness decides whether a node that runs should lead shards. Once a second, a node measures its disk, its CPU and its links,
-// and compares them with what its peers have measured. A node that is much worse than most of them rests: it gives up its leaderships
+// and compares them with what its peers have measured. A node that is much worse than most of them cools down: it gives up its leaderships
 // until it has been well for a while. docs/design/reads.md explains the rules.
 //
 // The package only chooses leaders. It never affects what commits, who votes, or when a lease ends. Each node judges only itself,
@@ -28,7 +28,7 @@ const (
 	mostMissed = 2
 	// slowLinkAfter is the number of intervals in a row after which a link's delay counts.
 	slowLinkAfter = 6
-	// A node rests until it has been well for firstCoolDown. That time doubles with each relapse, up to longestCoolDown. A node that has
+	// A node cools down until it has been well for firstCoolDown. That time doubles with each relapse, up to longestCoolDown. A node that has
 	// been well for twice longestCoolDown starts over.
 	firstCoolDown   = 15 * time.Second
 	longestCoolDown = 30 * time.Minute
@@ -57,9 +57,9 @@ type Config struct {
 	// leases needs OnDisk, because store liveness tells the levels sooner.
 	DiskLevel func() uint8
 	OnDisk    func(base.StoreID, uint8)
-	// OnChange is called when the node begins or ends a rest.
+	// OnChange is called when the node begins or ends a cool-down.
 	OnChange func()
-	// IgnoreSpeed makes the node rest only for a cut link. It still measures, because its peers and elections need the results.
+	// IgnoreSpeed makes the node cool down only for a cut link. It still measures, because its peers and elections need the results.
 	IgnoreSpeed bool
 
 	Clock      clock.Clock
@@ -69,7 +69,7 @@ type Config struct {
 
 // Verdict is what a node thinks of itself.
 type Verdict struct {
-	// Fault names the cause and the remedy while the node is slow. Resting does so until the node takes leaderships again.
+	// Fault names the cause and the remedy while the node is slow. CoolingDown does so until the node takes leaderships again.
 	Fault, CoolingDown string
 }
 
@@ -77,7 +77,7 @@ type Verdict struct {
 type score int
 
 // next returns the score after one more interval, for a fault that counts after so many in a row. A node that is starved of CPU time
-// misses intervals. They count only for a known fault, so that one pause causes no rest.
+// misses intervals. They count only for a known fault, so that one pause causes no cool-down.
 func (s score) next(shown bool, missed, after int) score {
 	if !shown {
 		return max(s-1, 0)
@@ -90,7 +90,7 @@ func (s score) next(shown bool, missed, after int) score {
 
 func (s score) counts(after int) bool { return s == score(2*after) }
 
-// symptom is one reason for a rest.
+// symptom is one reason for a cool-down.
 type symptom struct {
 	cause string // for the metric
 	find  func(*picture) string
@@ -134,7 +134,7 @@ func New(cfg Config) *Monitor {
 // Verdict returns the result of the last interval.
 func (m *Monitor) Verdict() Verdict { return *m.verdict.Load() }
 
-// MayLead returns false for a peer that rests.
+// MayLead returns false for a peer that cools down.
 func (m *Monitor) MayLead(id base.StoreID) bool { return m.picture.Load().mayLead(id) }
 
 // SyncTime returns the last sync time of this node or of a peer, or 0 if it is unknown.

@@ -60,7 +60,7 @@ func newWorld(nodes base.StoreID) *world {
 	return w
 }
 
-// run lets time pass, and returns the nodes that rest then.
+// run lets time pass, and returns the nodes that cool down then.
 func (w *world) run(d time.Duration) (coolingDown string) {
 	for range d / interval {
 		w.now += interval
@@ -115,7 +115,7 @@ func TestOnlyTheNodeAtFaultCoolsDown(t *testing.T) {
 			tc.fault(w)
 			got, reason := w.run(12*time.Second), w.monitors[0].Verdict().Fault
 			if got != want || want != "" && (!strings.Contains(reason, tc.reason) || w.monitors[2].MayLead(1)) {
-				t.Errorf("%s, %d nodes: %q rest, want %q; n1 says %q", tc.name, nodes, got, want, reason)
+				t.Errorf("%s, %d nodes: %q cool down, want %q; n1 says %q", tc.name, nodes, got, want, reason)
 			}
 		}
 	}
@@ -141,7 +141,7 @@ func TestACoolDownDoublesWithEachRelapse(t *testing.T) {
 		w.run(time.Minute)
 		w.sync[1] = 0
 		if before, after := w.run(coolDown-interval), w.run(interval); before != "1" || after != "" {
-			t.Errorf("%q rest just before %s have passed, and %q afterwards", before, coolDown, after)
+			t.Errorf("%q cool down just before %s have passed, and %q afterwards", before, coolDown, after)
 		}
 	}
 }
@@ -152,7 +152,7 @@ func TestLeadersDoNotMoveInCircles(t *testing.T) {
 	w.run(10 * time.Second)
 	w.delay[1][0], w.delay[2][0] = 0, time.Second
 	if got := w.run(12 * time.Second); got != "1" {
-		t.Errorf("the load has followed the leaders to n2, and %q rest", got)
+		t.Errorf("the load has followed the leaders to n2, and %q cool down", got)
 	}
 
 	w = newWorld(3)
@@ -161,7 +161,7 @@ func TestLeadersDoNotMoveInCircles(t *testing.T) {
 	w.delay[1][2], w.delay[3][0], w.delay[0][3] = 0, silent, silent
 	for range 10 {
 		if got := w.run(interval); got != "2" {
-			t.Fatalf("two nodes are left that both want to rest, and %q rest", got)
+			t.Fatalf("two nodes are left that both want to cool down, and %q cool down", got)
 		}
 	}
 }
@@ -188,11 +188,11 @@ func TestLoadThatMeetsAnUnknownLimitCostsOneCoolDown(t *testing.T) {
 			}
 		}
 		if coolDowns != 1 {
-			t.Errorf("%s: the load has caused %d rests", name, coolDowns)
+			t.Errorf("%s: the load has caused %d cool-downs", name, coolDowns)
 		}
 		slowDown(w, 3, 300*time.Millisecond)
 		if got := w.run(12 * time.Second); got != "3" {
-			t.Errorf("%s: n3 is slow without that load, and %q rest", name, got)
+			t.Errorf("%s: n3 is slow without that load, and %q cool down", name, got)
 		}
 	}
 }
@@ -203,7 +203,7 @@ func TestSlowLinksCountWhileAPeerCoolsDownForAnotherReason(t *testing.T) {
 	w.run(12 * time.Second)
 	w.sync[1], w.delay[2][0] = 0, time.Second
 	if got := w.run(8 * time.Second); got != "12" {
-		t.Errorf("%q rest", got)
+		t.Errorf("%q cool down", got)
 	}
 }
 
@@ -215,7 +215,7 @@ func TestLossyLinksCountAlthoughTheyDelayPingsAtDifferentTimes(t *testing.T) {
 		w.run(interval)
 	}
 	if got := w.run(interval); got != "1" {
-		t.Errorf("%q rest", got)
+		t.Errorf("%q cool down", got)
 	}
 }
 
@@ -226,7 +226,7 @@ func TestALinkCountsWhileTheOtherOneStalls(t *testing.T) {
 	before := w.run(5 * interval)
 	w.delay[2][1] = silent
 	if after := w.run(2 * interval); before != "" || after != "1" {
-		t.Errorf("%q rest before the stall, and %q during it", before, after)
+		t.Errorf("%q cool down before the stall, and %q during it", before, after)
 	}
 }
 
@@ -242,7 +242,7 @@ func TestMissedIntervalsCountUnlessTheyAreOnePause(t *testing.T) {
 		}
 		w.late[1] = 0
 		if later := w.run(10 * interval); got != want || later != want {
-			t.Errorf("after %d pauses, %q rest at once and %q later", pauses, got, later)
+			t.Errorf("after %d pauses, %q cool down at once and %q later", pauses, got, later)
 		}
 	}
 }

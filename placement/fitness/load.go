@@ -9,8 +9,8 @@ import (
 
 // Load that follows the leaders is no fault: the next leader would be just as slow, and have more shards. A node recognizes such
 // load in two ways. It may use about all the CPU time that its peers could get. Other limits, such as bandwidth, are unknown, so
-// the first node that meets one rests. If that cures it, and the node that has taken over its load slows down too, the load is to
-// blame. No further node then rests for it while it lasts.
+// the first node that meets one cools down. If that cures it, and the node that has taken over its load slows down too, the load is to
+// blame. No further node then cools down for it while it lasts.
 
 const (
 	// cpuContended is the lateness of timers from which nodes compare their CPU time.
@@ -34,7 +34,7 @@ type loadWatch struct {
 	usage               Usage
 	at, cpuTime         time.Duration // Boot time and CPU time of the last measurement
 	blamedUntil         time.Duration
-	cooledDownUnderLoad bool // the node carried most of the load when it last began to rest, for its CPU or its links
+	cooledDownUnderLoad bool // the node carried most of the load when it last began to cool down, for its CPU or its links
 }
 
 // measure completes a picture. The costly measurements are taken only while some node is delayed.

@@ -28,7 +28,7 @@ const (
 // vitals is what a node measures, and tells its peers.
 type vitals struct {
 	coolingDown bool                           // it has given up its leaderships
-	clogged     bool                           // it rests because its links were slow
+	clogged     bool                           // it cools down because its links were slow
 	disk        uint8                          // its engine.SpaceLevel
 	sync        time.Duration                  // of its disk
 	cpu         time.Duration                  // how late its timers fire
@@ -46,7 +46,7 @@ func (v *vitals) delayed() bool {
 }
 
 // encode returns uvarints: flags, sync, cpu, the number of peers, the id and delay of each, and then capacity and load unless both
-// are 0. Times are in milliseconds. A later release may append more. Bit 0 of the flags is resting, the next two are disk, bit 3 is
+// are 0. Times are in milliseconds. A later release may append more. Bit 0 of the flags is coolingDown, the next two are disk, bit 3 is
 // clogged, and bit 4 is blamesLoad.
 func (v *vitals) encode() (b []byte) {
 	flags := uint64(v.disk) << 1
@@ -200,7 +200,7 @@ func (p *picture) halfConnected() string {
 
 // scoreLinks continues the scores of the last interval. Each link has its own, because lossy links delay pings at different times.
 //
-// While a peer rests for slow links, only a blocked link counts. The load may have filled that peer's links, and would follow the
+// While a peer cools down for slow links, only a blocked link counts. The load may have filled that peer's links, and would follow the
 // leaders from node to node. The same holds once the load is known to be the cause.
 func (p *picture) scoreLinks(last map[base.StoreID]linkScores, missed int) {
 	limit, further := delayLimit, furtherDelayLimit
@@ -247,7 +247,7 @@ func (p *picture) mayLead(id base.StoreID) bool {
 	return v == nil || !v.coolingDown
 }
 
-// mayCoolDown reports whether a peer can lead instead. If all nodes want to rest, the one with the lowest id does not.
+// mayCoolDown reports whether a peer can lead instead. If all nodes want to cool down, the one with the lowest id does not.
 func (p *picture) mayCoolDown() bool {
 	return p.anyPeer(func(id base.StoreID) bool { return p.mayLead(id) || id < p.self })
 }

@@ -57,7 +57,7 @@ type Cluster interface {
 	// Find returns the descriptor of the shard that holds a routing key, as the index has it.
 	Find(ctx context.Context, key []byte) (*base.Descriptor, error)
 	// Split returns once the split is applied at the leader; how many keys were chosen if none were given. The
-	// answer is ErrRefused unless the shard's epoch is that of the descriptor.
+	// response is ErrRefused unless the shard's epoch is that of the descriptor.
 	Split(ctx context.Context, ask SplitCommand) error
 	// Merge makes one attempt to merge a shard into its left neighbour; note is told of its phases. ErrRefused: the
 	// two cannot be merged as they are; ErrAborted: it was not made, another attempt may be.

@@ -407,7 +407,7 @@ func (c *fakeCluster) Split(ctx context.Context, ask SplitCommand) error {
 	if err := c.dir.PutDescriptor(ctx, left.Clone()); err != nil {
 		return err
 	}
-	return c.mu.lost // the answer
+	return c.mu.lost // the response
 }
 
 func (c *fakeCluster) Picker(base.StoreID) func(*base.Descriptor, map[base.StoreID]placement.NodeStatus) (
@@ -455,7 +455,7 @@ func (c *fakeCluster) Merge(ctx context.Context, left, right base.ShardID, note 
 	if err := c.dir.PutDescriptor(ctx, l.Clone()); err != nil {
 		return err
 	}
-	return c.mu.lost // the answer
+	return c.mu.lost // the response
 }
 
 // waitTimeout bounds every wait for a condition; it is never what a passing test waits for.

@@ -9,7 +9,7 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-// Marks caches which nodes drain, and which leave the cluster, so that the answer to a report needs no read of the meta
+// Marks caches which nodes drain, and which leave the cluster, so that the response to a report needs no read of the meta
 // shard.
 type Marks struct {
 	mu sync.Mutex
@@ -32,7 +32,7 @@ func (n *NodeMarks) Mode(id base.StoreID) placement.DrainMode {
 	return n.Modes[id]
 }
 
-// marksFresh is how old the marks in an answer to a report may be.
+// marksFresh is how old the marks in a response to a report may be.
 const marksFresh = time.Second
 
 // All returns the marks, at most marksFresh old.
@@ -63,7 +63,7 @@ func ReadMarks(ctx context.Context, dir *placement.Directory) (out NodeMarks, er
 	return out, err
 }
 
-// Forget makes the next question read the meta shard.
+// Forget makes the next request read the meta shard.
 func (d *Marks) Forget() {
 	d.mu.Lock()
 	defer d.mu.Unlock()

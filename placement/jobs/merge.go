@@ -21,7 +21,7 @@ import (
 // under an id of its own, until one is committed or none can be. The merge is done when the range of the left shard
 // contains the start of the right one.
 //
-// After a crash or a change of the leader, the log of the left shard decides the attempt under way. The next runner looks
+// After a crash or a change of the leader, the log of the left shard decides the attempt in flight. The next runner looks
 // at the shards and begins from there.
 
 const (

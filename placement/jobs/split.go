@@ -16,7 +16,7 @@ import (
 // leader as one command. Without keys, the leader chooses them. The command then names the epoch at which the job began,
 // so only one of its repetitions can succeed, and a higher version of the range shows that one has.
 //
-// Crash or a lost answer: the next look sees the shards as they are.
+// Crash or a lost response: the next look sees the shards as they are.
 
 const (
 	// splitAtOnce is how many keys one command contains.

@@ -187,7 +187,7 @@ func (t *task) reload(ctx context.Context) error {
 	case err != nil:
 		return err
 	case stored.State.Ended() && t.job.State == stored.State && stored.Owner == t.term && stored.Rev == t.job.Rev+1:
-		// Saved by the try before, whose answer was lost.
+		// Saved by the try before, whose response was lost.
 		t.job = stored
 		t.unsaved, t.stateful = false, false
 		t.show()

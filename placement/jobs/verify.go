@@ -62,7 +62,7 @@ const (
 	maxIncompleteText = 700
 )
 
-// step goes on for as long as other jobs rest between two looks at the cluster, so no rest follows it.
+// step goes on for as long as other jobs wait between two looks at the cluster, so no wait follows it.
 func (v *verifyTask) step(ctx context.Context) {
 	if v.job.State == placement.JobCancelling {
 		v.stop()

@@ -19,7 +19,7 @@ type Planner struct {
 
 	backoffs    map[base.ShardID]*backoff
 	streaks     map[base.StoreID]failureStreak // of failures
-	bestFitsKey uint64                         // View.bestFitsKey at the last call of dropBackoffs
+	bestFitsKey uint64                         // ClusterView.bestFitsKey at the last call of dropBackoffs
 	cursors     map[Need]*Shard
 	schedulers  [schedulerCount]schedulerState
 	gather      gatherState

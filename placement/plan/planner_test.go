@@ -195,7 +195,7 @@ func TestPlansDoNotDependOnThePlannersMemory(t *testing.T) {
 		fresh.checkDirtyShards(&cfg)
 		for id, sh := range v.shards {
 			if f := fresh.shards[id]; f.need != sh.need || f.spareVoters != sh.spareVoters || f.readyToMerge != sh.readyToMerge {
-				t.Fatalf("%s needs %v (spare %d, ready %v), checked anew %v (%d, %v)", sh, sh.need, sh.spareVoters, sh.readyToMerge,
+				t.Fatalf("%s needs %v (spare %d, ready %v), checked again %v (%d, %v)", sh, sh.need, sh.spareVoters, sh.readyToMerge,
 					f.need, f.spareVoters, f.readyToMerge)
 			}
 		}

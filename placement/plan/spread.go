@@ -12,7 +12,7 @@ import (
 // INVARIANT(spread): no change of replicas leaves a shard worse placed than it has to be. Fit.keeps is the one check, and
 // compares the result of a change with a floor:
 //
-//   - A replica that may stay sets the floor itself. Balance, copysets, merges and scatters ask View.keepsFit.
+//   - A replica that may stay sets the floor itself. Balance, copysets, merges and scatters ask ClusterView.keepsFit.
 //   - A replica that is missing or must leave opens a vacancy. The floor is then the best fit that any prospect offers. A prospect
 //     is a store that can take the replica now or soon, so a store that is only busy makes the change wait (round.fill).
 //

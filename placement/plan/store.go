@@ -85,7 +85,7 @@ func (s *LoadSum) add(l Load, sign int64) {
 	s.CPUMicros += sign * int64(l.CPUMicros)
 }
 
-// Member holds the records of the meta shard about a node. The driver passes it to View.SetMember.
+// Member holds the records of the meta shard about a node. The driver passes it to ClusterView.SetMember.
 type Member struct {
 	ID         base.StoreID
 	Labels     map[string]string
@@ -138,11 +138,11 @@ type Store struct {
 	// shards are the shards that list the store in their descriptor, or that the store has reported. Peer.pos is an
 	// index into it.
 	shards []*Shard
-	silent bool // see View.Silence
+	silent bool // see ClusterView.Silence
 	// down, alive and slow are the results of the last tick.
 	down, alive, slow bool
 	checkedFlaws      leadrank.Flaws // its flaws at the last tick
-	index             int32          // its place in View.order
+	index             int32          // its place in ClusterView.order
 }
 
 // Shards calls f for each shard that lists the store or has a replica on it, in no particular order, until f returns

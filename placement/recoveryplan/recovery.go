@@ -69,11 +69,11 @@ type Shard struct {
 	// meta shard.
 	Shard      base.ShardID
 	Start, End []byte
-	// Survivor is the store of the chosen replica. It is 0 for a range that begins anew on the store On.
+	// Survivor is the store of the chosen replica. It is 0 for a range that begins from scratch on the store On.
 	Survivor base.StoreID
 	Replica  base.ReplicaID
 	On       base.StoreID
-	// Desc is the new descriptor. In a range that begins anew it has no shard id yet, unless it is the meta shard.
+	// Desc is the new descriptor. In a range that begins from scratch it has no shard id yet, unless it is the meta shard.
 	Desc *base.Descriptor
 	// Version is the version of the descriptor that the chosen replica has now.
 	Version                              uint64

@@ -84,7 +84,7 @@ type storeReport struct {
 	state  State // without Alive and LastSeen, which depend on the time
 	number uint64
 	seen   time.Duration // Boot
-	// silent means that the store did not answer a question, and has not reported since.
+	// silent means that the store did not answer a request, and has not reported since.
 	silent bool
 }
 
@@ -130,8 +130,8 @@ func (v *Reports) Add(r *Report) error {
 	return nil
 }
 
-// Silent records that a store did not answer a question. The store counts as dead until it reports again. asked is the
-// boot time of the question; a later report proves that the store is alive.
+// Silent records that a store did not answer a request. The store counts as dead until it reports again. asked is the
+// boot time of the request; a later report proves that the store is alive.
 func (v *Reports) Silent(id base.StoreID, asked time.Duration) {
 	v.mu.Lock()
 	defer v.mu.Unlock()

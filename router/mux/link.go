@@ -44,8 +44,8 @@ type link struct {
 		down      error // why the last open failed; operations before downUntil fail with it at once
 		downUntil time.Time
 		wanted    time.Time // when an operation was last refused or failed for that
-		silent    time.Time // when the first frame since the last answer was sent; zero if none was
-		probed    time.Time // when the probe that is under way was queued; zero if none is
+		silent    time.Time // when the first frame since the last response was sent; zero if none was
+		probed    time.Time // when the probe that is in flight was queued; zero if none is
 		opening   time.Time // when the opening of a stream began that has not ended; zero if none has
 	}
 }
@@ -60,7 +60,7 @@ type stream struct {
 	ended  chan struct{} // closed when its receiver has returned
 }
 
-// slot is one operation. Its request id is generation << 32 | index, so that a late answer finds nobody.
+// slot is one operation. Its request id is generation << 32 | index, so that a late response finds nobody.
 type slot struct {
 	done  func(wire.Response, error)
 	gen   uint32
@@ -498,7 +498,7 @@ func (l *link) shut() {
 	}
 }
 
-// receive hands the answers of a stream out.
+// receive hands the responses of a stream out.
 func (l *link) receive(s *stream) {
 	defer l.mux.wg.Done()
 	defer close(s.ended)

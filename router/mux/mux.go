@@ -23,7 +23,7 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// FrameStream is a bidirectional stream of frames to one node: operations go out, answers come back. Send takes
+// FrameStream is a bidirectional stream of frames to one node: operations go out, responses come back. Send takes
 // ownership of the frame; a frame returned by Recv belongs to the caller for ever. Send and Recv run concurrently, each
 // from one goroutine at a time. The stream ends with the context it was opened with.
 type FrameStream interface {
@@ -53,7 +53,7 @@ type Config struct {
 	RedialMin, RedialMax time.Duration
 	// SilenceTimeout is how long a node may send nothing, with operations in flight, before it is probed, and again how
 	// long the probe, or the opening of a stream, may take before new operations are refused with router.ErrNotSent. A node is
-	// probed earlier if an operation ends without an answer. Default 250 ms.
+	// probed earlier if an operation ends without a response. Default 250 ms.
 	SilenceTimeout time.Duration
 	// IdleTimeout closes a stream that has carried no operation for once to twice this time. 0 means never.
 	IdleTimeout time.Duration

@@ -26,7 +26,7 @@ type outcome struct {
 	err      error
 }
 
-// pipe is a FrameStream in memory. The test is the node: it takes frames from sent and puts answer frames into answers.
+// pipe is a FrameStream in memory. The test is the node: it takes frames from sent and puts response frames into responses.
 type pipe struct {
 	ctx       context.Context
 	sent      chan []byte

@@ -24,17 +24,17 @@ type Sink func(ent, op int, req uint64, resp wire.Response)
 // must follow the applied index without a gap; an entry without data only advances it. The batch of the call before
 // must have been committed (with or without sync), since conditions read the engine.
 //
-// sink is called for every operation, in order, during the call; the answers are true once b is committed and must not
-// leave before. A nil sink saves the work of answers that nobody waits for and changes nothing else.
+// sink is called for every operation, in order, during the call; the responses are true once b is committed and must not
+// leave before. A nil sink saves the work of responses that nobody waits for and changes nothing else.
 //
-//	OK               Arg = version stamp of the write
+//	OK               Arg = version timestamp of the write
 //	ConditionFailed  Arg = current version of the failed step's key (0: absent), Payload = wire.Failure
 //	EpochMismatch    Payload = the shard's descriptor, or what Mismatch makes of it
 //	Invalid          Payload = the reason
-//	Busy             the shard is frozen: as Frozen. With FlagLocked: a prepared part is in the way
+//	Busy             the shard is frozen: as Frozen. With FlagLocked: a prepared participant is in the way
 //	Expired, Sealed  see sessions.go and participants.go
 //
-// An error means that the replica must be faulted: b holds part of the effects and must be dropped, answers given to
+// An error means that the replica must be faulted: b holds part of the effects and must be dropped, responses given to
 // sink in this call are void, and every further call returns the same error.
 func (m *Machine) Apply(b *engine.Batch, ents []raftpb.Entry, sink Sink) error {
 	if m.broken != nil {
@@ -86,7 +86,7 @@ type run struct {
 	sink   Sink
 	ent    int    // index of the entry in the call
 	op     int    // index of the operation in the entry
-	now    uint64 // stamp of the entry: the time at its leader
+	now    uint64 // timestamp of the entry: the time at its leader
 	copied int    // bytes of stored values that the entry has written again
 	number int64  // that the last Add, Max or Min has stored
 	writes []write
@@ -112,7 +112,7 @@ type write struct {
 	freed     int32 // bytes of the value that has expired
 	ent       int32 // put: index of its entry in the call
 	timestamp uint64
-	applied   uint64 // stamp of the shard
+	applied   uint64 // timestamp of the shard
 	expiry    uint64 // put: of the row; deletion: of the row, if that is why it goes
 	key       []byte
 	value     []byte // put: user bytes; range deletion: exclusive end
@@ -177,7 +177,7 @@ func (r *run) entry(e *raftpb.Entry) error {
 func (r *run) operation(op *wire.Op) error {
 	st := &r.m.state
 	if st.Freeze != nil {
-		// Not even a stamp is used up: the state of a frozen shard must not depend on how far its log has come.
+		// Not even a timestamp is used up: the state of a frozen shard must not depend on how far its log has come.
 		if err := op.Validate(); errors.Is(err, wire.ErrUnknown) {
 			return fmt.Errorf("%w: %w", err, base.ErrNewer)
 		}
@@ -258,7 +258,7 @@ func (r *run) operation(op *wire.Op) error {
 		r.replay(op)
 		return nil
 	case wire.OpClaim:
-		r.ok(op) // its owner now reads behind every write that was under way
+		r.ok(op) // its owner now reads behind every write that was in flight
 		return nil
 	case wire.OpPrepare, wire.OpSeal, wire.OpResolve, wire.OpForget, wire.OpSettle:
 		return r.participantOp(op)
@@ -651,7 +651,7 @@ func putRun(r *run) {
 //
 // INVARIANT(applied): state.Index is the index of the last entry whose effects went into a batch.
 // TestCutsAndCrashesDoNotShow tests this.
-// INVARIANT(stamp): state.Stamp is at least the version of every value of the shard.
+// INVARIANT(timestamp): state.Timestamp is at least the version of every value of the shard.
 // TestTimestampsRiseWhateverTheLeadersClockDoes tests this for writes.
 type Machine struct {
 	engine *engine.Engine
@@ -660,23 +660,23 @@ type Machine struct {
 	broken error // first error; the state is not that of any index any more
 
 	participants *Participants // nil: none, or not loaded yet
-	removed      uint64        // no row was removed at a higher stamp
+	removed      uint64        // no row was removed at a higher timestamp
 	cacheID      uint64        // of its entries in Sessions; 0: it has none
 
 	requestBytes uint64 // of the request records that were written, until they are taken
 
 	skips     *Skips
-	writeTerm uint64 // of the last entry that has raised the stamp
+	writeTerm uint64 // of the last entry that has raised the timestamp
 
 	// Sessions spares the machine reads of session records. It may be nil, and changes no result.
 	Sessions *SessionCache
 
-	// Observe is told every effect at the end of Apply, in the order of the log. It may be nil. Like answers, the changes are true
+	// Observe is told every effect at the end of Apply, in the order of the log. It may be nil. Like responses, the changes are true
 	// once the batch is committed.
 	Observe func(Change)
 
 	// Mismatch makes the payload of an EpochMismatch for an operation that somebody waits for; nil: the shard's descriptor.
-	// It is asked for the answer alone, which is no part of the state.
+	// It is asked for the response alone, which is no part of the state.
 	Mismatch func(op *wire.Op) []byte
 }
 
@@ -685,11 +685,11 @@ func New(e *engine.Engine, d *base.Descriptor, st engine.AppliedState) *Machine 
 	return &Machine{engine: e, desc: d, state: st, removed: st.Timestamp}
 }
 
-// Removed returns a stamp above which no row of the shard was removed. It is no part of the state: a new machine knows
+// Removed returns a timestamp above which no row of the shard was removed. It is no part of the state: a new machine knows
 // less than an old one.
 func (m *Machine) Removed() uint64 { return m.removed }
 
-// Timestamp returns Applied().Stamp.
+// Timestamp returns Applied().Timestamp.
 func (m *Machine) Timestamp() uint64 { return m.state.Timestamp }
 
 // Applied returns the state after the last call. It is in the engine once that call's batch is committed. Its Conf must
@@ -729,7 +729,7 @@ func (m *Machine) ApplyConfState(
 
 // ApplyBoundary adds the outcome of the boundary entry at index to b: the descriptor and the AppliedState after it, of
 // which Index and Term are filled in. A command that was refused passes nil for both and only advances the index. d must
-// keep the shard and its start, as a shard does for life, and must not be older. An error means that the replica must be
+// keep the shard and its start, as a shard does for lifetime, and must not be older. An error means that the replica must be
 // faulted; b must be dropped.
 func (m *Machine) ApplyBoundary(
 	b *engine.Batch, index, term uint64, st *engine.AppliedState, d *base.Descriptor,
@@ -755,7 +755,7 @@ func (m *Machine) ApplyBoundary(
 				"%d to %d", index, m.state.Timestamp, st.Timestamp))
 		}
 		if merged {
-			m.skips = nil // the other shard may have had those stamps
+			m.skips = nil // the other shard may have had those timestamps
 		} else if term != m.writeTerm && st.Timestamp > m.state.Timestamp {
 			m.noteSkip(st.Timestamp)
 			m.writeTerm = term

@@ -15,7 +15,7 @@ import (
 )
 
 // The table starts from keys c = "old" at version 101 and d = "dee" at version 102; e is absent. The operations run
-// with stamps 201, 202, ...
+// with timestamps 201, 202, ...
 func TestOperationsAndConditions(t *testing.T) {
 	type want struct {
 		code wire.Code
@@ -140,7 +140,7 @@ func TestOperationsAndConditions(t *testing.T) {
 			s.apply([]raftpb.Entry{s.next(101, op(wire.OpPut, "c", "old"), op(wire.OpPut, "d", "dee"))}, false)
 			got := s.apply([]raftpb.Entry{s.next(201, tc.ops...)}, false)[0]
 			if len(got) != len(tc.want) {
-				t.Fatalf("%d answers, want %d", len(got), len(tc.want))
+				t.Fatalf("%d responses, want %d", len(got), len(tc.want))
 			}
 			for i, w := range tc.want {
 				resp := got[i]
@@ -185,7 +185,7 @@ func TestOtherEpochIsAnsweredWithTheDescriptor(t *testing.T) {
 	for i, resp := range s.apply([]raftpb.Entry{s.next(1, stale, ahead)}, false)[0] {
 		ds, err := wire.DecodeDescriptors(resp.Payload)
 		if resp.Code != wire.EpochMismatch || resp.Version != 4 || resp.Req != uint64(11+i) || err != nil {
-			t.Fatalf("answer %+v, %v", resp, err)
+			t.Fatalf("response %+v, %v", resp, err)
 		}
 		if len(ds) != 1 || ds[0].String() != testDescriptor().String() {
 			t.Fatalf("descriptors %v", ds)
@@ -214,7 +214,7 @@ func TestMembershipChangesDoNotDisturbDataOperations(t *testing.T) {
 	}
 	s.commit(b, true)
 	if resp := s.apply([]raftpb.Entry{s.next(9, op(wire.OpPut, "c", "1"))}, true)[0][0]; resp.Code != wire.OK || resp.Arg != 9 {
-		t.Fatalf("answer %+v", resp)
+		t.Fatalf("response %+v", resp)
 	}
 	s.crash(0, 1)
 	st := s.m.Applied()
@@ -261,7 +261,7 @@ func TestTimestampsRiseWhateverTheLeadersClockDoes(t *testing.T) {
 	want := []uint64{100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 1000, 1001}
 	for i := range want {
 		if got[i] != want[i] {
-			t.Fatalf("stamps %v, want %v", got, want)
+			t.Fatalf("timestamps %v, want %v", got, want)
 		}
 	}
 }

@@ -139,7 +139,7 @@ func TestUnconditionalPutDoesNotAllocate(t *testing.T) {
 	if ok != calls*benchOps*benchEntries {
 		t.Fatalf("%d of %d puts applied", ok, calls*benchOps*benchEntries)
 	}
-	// A call may allocate its scratch anew when the collector has taken it; an operation may not.
+	// A call may allocate its scratch again when the collector has taken it; an operation may not.
 	if perCall > benchOps {
 		t.Fatalf("%.0f allocations for %d puts", perCall, benchOps*benchEntries)
 	}

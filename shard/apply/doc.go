@@ -5,13 +5,13 @@
 // # What is deterministic
 //
 // Apply is a pure function of (state, entry), rule S1. The state is what the engine holds for the shard: the descriptor, the
-// AppliedState (index, term, configuration, last version stamp, statistics) and the data. Everything else that a
-// replica could differ in is kept out: there is no clock (versions are stamps in the entry, raised above the shard's
-// last), no randomness, no map order, no size taken from Pebble, and no decision that depends on who waits for an
-// answer or on how the log was cut into calls. So there are two outcomes below raft and no third:
+// AppliedState (index, term, configuration, last timestamp, statistics) and the data. Everything else that a
+// replica could differ in is kept out: there is no clock (versions are timestamps in the entry, raised above the shard's
+// last), no randomness, no map order, no size taken from Pebble, and no decision that depends on who waits for a
+// response or on how the log was cut into calls. So there are two outcomes below raft and no third:
 //
-//   - a deterministic reject: the operation has no effect on any replica and its answer says why (ConditionFailed,
-//     EpochMismatch, Invalid). It uses up a version stamp like any other operation;
+//   - a deterministic reject: the operation has no effect on any replica and its response says why (ConditionFailed,
+//     EpochMismatch, Invalid). It uses up a timestamp like any other operation;
 //   - an error from Apply: this replica cannot know what the entry means (unknown layout, kind, operation or flag, a
 //     length that does not fit, a gap in the indexes) or could not read its state. It must be faulted. Nothing is ever
 //     skipped: a newer binary may well apply what this one does not know.
@@ -19,7 +19,7 @@
 // The second outcome is why the proposer must check every operation with wire.Op.Validate before it enters the log; a
 // client could fault a whole shard otherwise.
 //
-// A frozen shard rejects every operation with Busy, and uses up nothing for it: while it is frozen, descriptor, stamp and
+// A frozen shard rejects every operation with Busy, and uses up nothing for it: while it is frozen, descriptor, timestamp and
 // statistics are those of the Freeze, at whatever index a replica stands. That is what a merge takes over.
 //
 // An operation is checked in this order: known and within limits, shard, epoch, session, closed span, locks, range, conditions.
@@ -28,9 +28,9 @@
 //
 // # Versions
 //
-// Each operation takes the stamp last = max(last+1, entry stamp), a Batch one for all its steps. Versions therefore
+// Each operation takes the timestamp last = max(last+1, entry timestamp), a Batch one for all its steps. Versions therefore
 // grow strictly per key, whatever the leaders' clocks do, and an operation's version does not depend on its neighbours'
-// success. The rows of a batch over several shards get the highest stamp of its Prepares, which may be lower than that of
+// success. The rows of a batch over several shards get the highest timestamp of its Prepares, which may be lower than that of
 // a write to another key before its Resolve. So may the fixed version of an intent's batch.
 //
 // # The overlay
@@ -56,6 +56,6 @@
 //
 // Apply adds the AppliedState of the last entry to the same batch as the effects, so a batch that survives a crash
 // survives whole, and one that does not is applied again from the log with the same result: same state, same entries,
-// same bytes. That is why the batch needs no sync of its own. Answers must wait until the batch is committed; after an
-// error the batch must be dropped with the answers, and the machine refuses all further work.
+// same bytes. That is why the batch needs no sync of its own. Responses must wait until the batch is committed; after an
+// error the batch must be dropped with the responses, and the machine refuses all further work.
 package apply

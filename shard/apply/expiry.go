@@ -6,11 +6,11 @@ import (
 )
 
 // Expiry (docs/design/storage.md). A row is due once the time of an entry has reached its expiry. It exists until an
-// operation removes it: an Expire, or a write that looks at it (E1). A row that a prepared part has locked stays (E2).
+// operation removes it: an Expire, or a write that looks at it (E1). A row that a prepared participant has locked stays (E2).
 
 func (r *run) due(cur current) bool { return cur.expiry != 0 && cur.expiry <= r.now }
 
-// keeps reports whether a prepared part depends on the row of a key, so that it cannot be removed.
+// keeps reports whether a prepared participant depends on the row of a key, so that it cannot be removed.
 func (t *Participants) keeps(key []byte) bool {
 	return len(t.Locked()) > 0 && t.Holder(&wire.Footprint{Writes: wire.Spans{wire.SpanOf(key)}}) != nil
 }

@@ -60,7 +60,7 @@ func commands() []struct {
 	}{"empty entry", nil})
 }
 
-// TestCommandsAreGolden pins the bytes of the log and what they mean: answers and state.
+// TestCommandsAreGolden pins the bytes of the log and what they mean: responses and state.
 func TestCommandsAreGolden(t *testing.T) {
 	var bytes, meaning golden.File
 	s := newStore(t)
@@ -82,7 +82,7 @@ func TestCommandsAreGolden(t *testing.T) {
 	meaning.Check(t, "outcomes.golden")
 }
 
-// FuzzApply feeds arbitrary entry bytes. Either both of two calls fail with nothing stored, or the answers and the
+// FuzzApply feeds arbitrary entry bytes. Either both of two calls fail with nothing stored, or the responses and the
 // stored bytes are the model's, in one call of two entries as in two calls of one.
 func FuzzApply(f *testing.F) {
 	for _, c := range commands() {
@@ -118,7 +118,7 @@ func FuzzApply(f *testing.F) {
 		}
 		want := append(start.apply(ents[0]), start.apply(ents[1])...)
 		if !reflect.DeepEqual(one, want) || !reflect.DeepEqual(append(first, second...), want) {
-			t.Fatalf("answers %+v and %+v, %+v, want %+v", one, first, second, want)
+			t.Fatalf("responses %+v and %+v, %+v, want %+v", one, first, second, want)
 		}
 		if two := s.dump(); oneDump != start.dump() || two != oneDump {
 			t.Fatalf("stored %s\nand %s\nwant %s", oneDump, two, start.dump())

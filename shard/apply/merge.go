@@ -15,13 +15,13 @@ import (
 // Freeze, CommitMerge and AbortMerge carry L's exact Epoch, and the latter two change it. So L's log accepts at most
 // one of them for a Freeze, and none once anything else has changed its Epoch.
 
-// Frozen is the answer of a frozen shard to every request: nothing has happened, and the shard will soon be thawed or
+// Frozen is the response of a frozen shard to every request: nothing has happened, and the shard will soon be thawed or
 // be part of its left neighbour.
 func Frozen() wire.Response {
 	return wire.Response{Code: wire.Busy, Arg: frozenMs, Payload: []byte("frozen for a merge")}
 }
 
-// frozenMs is the back-off that the answer suggests. A merge that goes well takes a few syncs and round trips.
+// frozenMs is the back-off that the response suggests. A merge that goes well takes a few syncs and round trips.
 const frozenMs = 10
 
 // DecideFreeze returns the state of R after a Freeze at index.
@@ -76,7 +76,7 @@ func DecideCommitMerge(
 
 // MergeStates returns L's state after an accepted CommitMerge; ApplyBoundary fills in index and term. left is L's state
 // before it. right is that of R, which is the same on every replica while R is frozen. The merges that R has decided
-// are kept, since questions about them go to L from now on.
+// are kept, since requests about them go to L from now on.
 func MergeStates(
 	d *base.Descriptor, left, right *engine.AppliedState, c *wire.CommitMerge,
 ) (next engine.AppliedState) {
@@ -87,7 +87,7 @@ func MergeStates(
 		PutOps:    left.Stats.PutOps + right.Stats.PutOps,
 		DeleteOps: left.Stats.DeleteOps + right.Stats.DeleteOps,
 	}
-	next.Atomic = engine.Atomic{ // Parts is the caller's to count
+	next.Atomic = engine.Atomic{ // Participants is the caller's to count
 		SessionFloor: max(left.Atomic.SessionFloor, right.Atomic.SessionFloor),
 		SealFloor:    max(left.Atomic.SealFloor, right.Atomic.SealFloor),
 		Sessions:     min(left.Atomic.Sessions+right.Atomic.Sessions, 1<<30),

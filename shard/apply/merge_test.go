@@ -164,7 +164,7 @@ func TestCommitAndAbortAreDecidedByTheLeftLogAlone(t *testing.T) {
 }
 
 // Whatever order the commands of many attempts come in, and however often, the log decides each merge once at most, and
-// no answer about it ever changes from one end to the other.
+// no response about it ever changes from one end to the other.
 func TestExactlyOneOfCommitAndAbortAppliesInAnyOrder(t *testing.T) {
 	d, right := mergeDescs()
 	freeze := &engine.Freeze{ID: 1, Into: 7, IntoEpoch: d.Epoch, Index: 50}

@@ -43,7 +43,7 @@ func (r *run) modify(s *wire.Sub, cur current, version uint64) (why wire.Cause, 
 }
 
 // asPuts returns steps in which the puts that they have made, writes, stand for those that modify a row; nil if there are none.
-// A prepared part keeps these, so that its commit cannot fail, and a view can read it (E3).
+// A prepared participant keeps these, so that its commit cannot fail, and a view can read it (E3).
 func asPuts(steps []byte, writes []write) (out []byte) {
 	modifies := false
 	for _, s := range wire.Steps(steps) {

@@ -95,7 +95,7 @@ func TestStepsThatModifyARow(t *testing.T) {
 		first := s.want(code, today, o)
 		s.load()
 		if again := s.want(code, today, o); string(again.Payload) != string(first.Payload) {
-			t.Errorf("case %d: the answer is %x, and that of its copy %x", i, first.Payload, again.Payload)
+			t.Errorf("case %d: the response is %x, and that of its copy %x", i, first.Payload, again.Payload)
 		}
 		if code != wire.OK && wire.FailureOf(first.Payload).Cause != c.cause {
 			t.Errorf("case %d: %s", i, wire.FailureOf(first.Payload).Cause)

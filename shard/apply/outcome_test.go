@@ -164,7 +164,7 @@ func TestTheLeftNeighbourAlwaysKnowsWhatBecameOfAMerge(t *testing.T) {
 		w.checkAll(t, fmt.Sprint("seed ", seed))
 	}
 	if settled == 0 || forgotten == 0 {
-		t.Errorf("%d answers, %d of them about what the list has forgotten", settled, forgotten)
+		t.Errorf("%d responses, %d of them about what the list has forgotten", settled, forgotten)
 	}
 }
 

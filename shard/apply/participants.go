@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Parts of batches over several shards (docs/design/atomic.md#batches). Prepare checks the conditions and keeps the steps,
-// whose keys are locked from then on. Resolve writes the rows or drops them. The record of a committed part stays until
+// Participants of batches over several shards (docs/design/atomic.md#batches). Prepare checks the conditions and keeps the steps,
+// whose keys are locked from then on. Resolve writes the rows or drops them. The record of a committed participant stays until
 // Forget, so that a Seal is never told "not prepared" while a lock of the batch is left anywhere (T4).
 
 // What one shard keeps. The limits are part of the log's format.
@@ -32,7 +32,7 @@ type Participant struct {
 	record  []byte // encoded; everything above points into it
 }
 
-// ParticipantName returns the name under which the record of a part is stored.
+// ParticipantName returns the name under which the record of a participant is stored.
 func ParticipantName(id wire.TxnID, number uint16) (name engine.ParticipantName) {
 	binary.BigEndian.PutUint16(name[copy(name[:], id[:]):], number)
 	return name
@@ -105,7 +105,7 @@ func (t *Participants) Bytes() int {
 	return t.bytes
 }
 
-// Holder returns a part whose locks conflict with f, or nil.
+// Holder returns a participant whose locks conflict with f, or nil.
 func (t *Participants) Holder(f *wire.Footprint) *Participant {
 	for _, p := range t.Locked() {
 		if p.Locks.Conflicts(f) {
@@ -121,7 +121,7 @@ func (t *Participants) HasLocks(id wire.TxnID) bool {
 	return i < len(t.Locked()) && t.locked[i].ID == id
 }
 
-// primaryOf returns the prepared head of a try of the write that s names, or nil.
+// primaryOf returns the prepared primary of an attempt of the write that s names, or nil.
 func (t *Participants) primaryOf(s wire.Session) *Participant {
 	same := func(o wire.Session) bool { return o.Slot == s.Slot && o.Sequence == s.Sequence }
 	for _, p := range t.Locked() {
@@ -138,7 +138,7 @@ func search(participants []*Participant, name engine.ParticipantName) (int, bool
 	})
 }
 
-// Find returns the record of a part, or nil.
+// Find returns the record of a participant, or nil.
 func (t *Participants) Find(id wire.TxnID, number uint16) *Participant {
 	if i, ok := search(t.All(), ParticipantName(id, number)); ok {
 		return t.all[i]
@@ -146,7 +146,7 @@ func (t *Participants) Find(id wire.TxnID, number uint16) *Participant {
 	return nil
 }
 
-// Of returns a copy of the list of the records of one try. After a merge there may be several.
+// Of returns a copy of the list of the records of one attempt. After a merge there may be several.
 func (t *Participants) Of(id wire.TxnID) []*Participant {
 	from, _ := search(t.All(), ParticipantName(id, 0))
 	to := from
@@ -182,7 +182,7 @@ func (t *Participants) remove(name engine.ParticipantName) {
 	}
 }
 
-// Within returns what belongs to the range of d after a split: steps go with their keys, and the state of a part with
+// Within returns what belongs to the range of d after a split: steps go with their keys, and the state of a participant with
 // its anchor (T1).
 func (t *Participants) Within(d *base.Descriptor) *Participants {
 	out := &Participants{}
@@ -204,7 +204,7 @@ func (t *Participants) Within(d *base.Descriptor) *Participants {
 	return out
 }
 
-// Merge returns the records after a merge with the right-hand neighbour. Of a part that both have, the anchor is not on
+// Merge returns the records after a merge with the right-hand neighbour. Of a participant that both have, the anchor is not on
 // the right.
 func (t *Participants) Merge(right *Participants) *Participants {
 	out := t.clone()
@@ -240,7 +240,7 @@ func (t *Participants) Write(b *engine.Batch, shard base.ShardID, old *Participa
 	return uint32(len(t.All()))
 }
 
-// Load reads the part records of a new machine from the engine. Apply does that by itself. An error means that the
+// Load reads the participant records of a new machine from the engine. Apply does that by itself. An error means that the
 // replica must be faulted.
 func (m *Machine) Load() error {
 	if m.state.Atomic.Participants == 0 || m.participants != nil {
@@ -266,7 +266,7 @@ func (m *Machine) Load() error {
 	return nil
 }
 
-// Participants returns the part records after the last call, or after Load.
+// Participants returns the participant records after the last call, or after Load.
 func (m *Machine) Participants() *Participants { return m.participants }
 
 // SetParticipants gives the machine the records that belong to its state, in place of Load or with a boundary step.
@@ -294,7 +294,7 @@ func (r *run) emitParticipants(b *engine.Batch) {
 	}
 }
 
-// Locked is the answer to an operation that has met the locks of p, or with nil the turn of somebody else. It names no key,
+// Locked is the response to an operation that has met the locks of p, or with nil the turn of somebody else. It names no key,
 // since the caller may have no right to know.
 func Locked(p *Participant) wire.Response {
 	resp := wire.Response{Code: wire.Busy, Flags: wire.FlagLocked, Arg: 1}
@@ -306,7 +306,7 @@ func Locked(p *Participant) wire.Response {
 	return resp
 }
 
-// refuseLocked answers a plain write that meets a lock. The answer is not recorded, so the write may come again.
+// refuseLocked answers a plain write that meets a lock. The response is not recorded, so the write may come again.
 func (r *run) refuseLocked(op *wire.Op) bool {
 	if !op.Code.IsPlainWrite() || len(r.m.participants.locked) == 0 {
 		return false
@@ -373,7 +373,7 @@ func (r *run) prepare(op *wire.Op) error {
 		if puts != nil {
 			asked.Steps = puts
 		}
-		if asked.Version = st.Timestamp; puts != nil || asked.Version != p.Version { // rows that have expired took stamps
+		if asked.Version = st.Timestamp; puts != nil || asked.Version != p.Version { // rows that have expired took timestamps
 			p = newParticipant(asked)
 		}
 		r.takeBack(begin)
@@ -383,7 +383,7 @@ func (r *run) prepare(op *wire.Op) error {
 	return err
 }
 
-// seal says whether a part is prepared. If it is not, the seal floor sees to it that it never will be (T3).
+// seal says whether a participant is prepared. If it is not, the seal floor sees to it that it never will be (T3).
 func (r *run) seal(op *wire.Op) {
 	id := wire.TxnID(op.Value)
 	if p := r.m.participants.Find(id, uint16(op.Arg)); p != nil && p.State != wire.ParticipantPiece {
@@ -395,7 +395,7 @@ func (r *run) seal(op *wire.Op) {
 	r.respond(op, wire.Response{Code: wire.NotFound})
 }
 
-// resolve commits or aborts all that the shard has of a try. Its answer says how far the shard reaches, since a split may
+// resolve commits or aborts all that the shard has of an attempt. Its response says how far the shard reaches, since a split may
 // have taken some of the locks elsewhere (T5).
 func (r *run) resolve(op *wire.Op) error {
 	for _, p := range r.m.participants.Of(wire.TxnID(op.Value)) {

@@ -24,7 +24,7 @@ func inSession(o wire.Op, slot, sequence, born uint64) wire.Op {
 
 func attemptID(n int) wire.TxnID { return wire.TxnID{6: byte(n >> 8), 7: byte(n)} }
 
-// prepareOp returns the Prepare of a head whose span is the whole shard.
+// prepareOp returns the Prepare of a primary whose span is the whole shard.
 func prepareOp(attempt int, session wire.Session, steps ...wire.Sub) wire.Op {
 	d := testDescriptor()
 	p := wire.Participant{ID: attemptID(attempt), Session: session, Spans: []wire.Span{{Start: d.Start, End: d.End}}, Steps: batchOp(steps...).Value}
@@ -42,7 +42,7 @@ func rangeStep(lo, hi string, rows uint32, newest uint64) wire.Sub {
 	return wire.CheckRange(base.UserKey([]byte(lo)), base.UserKey([]byte(hi)), rows, newest)
 }
 
-// want applies one operation at a stamp, and checks its code.
+// want applies one operation at a timestamp, and checks its code.
 func (s *store) want(code wire.Code, timestamp uint64, o wire.Op) wire.Response {
 	s.tb.Helper()
 	resp := s.apply([]raftpb.Entry{s.next(timestamp, o)}, true)[0][0]
@@ -138,7 +138,7 @@ func TestASealIsFinal(t *testing.T) {
 	s.want(wire.OK, today, attemptOp(wire.OpResolve, 6, today+500))
 	s.want(wire.OK, today, attemptOp(wire.OpResolve, 6, 0))
 	if p, _ := wire.DecodeParticipant(s.want(wire.OK, today, attemptOp(wire.OpSeal, 6, 0)).Payload); p.State != wire.ParticipantCommitted {
-		t.Errorf("the part is %s", p.State)
+		t.Errorf("the participant is %s", p.State)
 	}
 	if resp := s.want(wire.OK, today, ifVersion(op(wire.OpPut, "c", "w"), today+500)); resp.Arg <= today+500 {
 		t.Error("the version of the key has not grown")
@@ -217,6 +217,6 @@ func TestCutsDoNotShowInSessionsAndParticipants(t *testing.T) {
 		}
 	}
 	if len(codes) != 7 || one.engine.ExpiredRows() == 0 {
-		t.Errorf("the log has not met all answers: %v", codes)
+		t.Errorf("the log has not met all responses: %v", codes)
 	}
 }

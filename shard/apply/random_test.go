@@ -59,7 +59,7 @@ func (g *generator) next() item {
 	}
 	timestamp := m.timestamp + uint64(g.rng.IntN(20)) - min(m.timestamp, 10) // behind or ahead
 	ops := make([]wire.Op, 1+g.rng.IntN(6))
-	// Guesses about later operations come from the state before the entry, or from stamps to come.
+	// Guesses about later operations come from the state before the entry, or from timestamps to come.
 	for i := range ops {
 		ops[i] = g.op(max(m.timestamp+1, timestamp) + uint64(i))
 	}
@@ -172,7 +172,7 @@ func newModel(d *base.Descriptor, index, term, timestamp uint64) *model {
 	return &model{desc: d, index: index, term: term, timestamp: timestamp, data: map[string]modelValue{}}
 }
 
-// reply is an answer without its reason: texts are for people, the rest is the contract.
+// reply is a response without its reason: texts are for people, the rest is the contract.
 type reply struct {
 	code    wire.Code
 	req     uint64
@@ -320,7 +320,7 @@ func (m *model) dump() string {
 var metamorphicLogs = flag.Int("metamorphic-logs", 60, "random logs to apply under random cuts and crashes")
 
 // TestCutsAndCrashesDoNotShow is rule S4: one log, applied under random cuts into calls and with crashes that lose an
-// unsynced tail, gives the bytes and answers of the model that applies one operation at a time.
+// unsynced tail, gives the bytes and responses of the model that applies one operation at a time.
 func TestCutsAndCrashesDoNotShow(t *testing.T) {
 	first, n, named := uint64(seeds.One(t)), *metamorphicLogs, os.Getenv("SHARDD_SEED") != ""
 	if named {
@@ -349,11 +349,11 @@ func TestCutsAndCrashesDoNotShow(t *testing.T) {
 		})
 	}
 	// The test must have been about something.
-	t.Logf("answers %v, %d crashes, %d entries lost and applied again", codes, crashes, lost)
+	t.Logf("responses %v, %d crashes, %d entries lost and applied again", codes, crashes, lost)
 	if !named {
 		for _, c := range []wire.Code{wire.OK, wire.ConditionFailed, wire.EpochMismatch, wire.Invalid} {
 			if codes[c] == 0 {
-				t.Errorf("no answer was %s", c)
+				t.Errorf("no response was %s", c)
 			}
 		}
 		if crashes == 0 || lost == 0 {
@@ -362,7 +362,7 @@ func TestCutsAndCrashesDoNotShow(t *testing.T) {
 	}
 }
 
-// replay applies the log to its end and checks every answer, those of repeated entries too. It returns the number of
+// replay applies the log to its end and checks every response, those of repeated entries too. It returns the number of
 // crashes and of entries that they lost.
 func (s *store) replay(log []item, rng *rand.Rand) (crashes, lost int) {
 	s.tb.Helper()
@@ -419,12 +419,12 @@ func (s *store) applyItems(items []item, sync bool) {
 			got = append(got, replyOf(resp))
 		}
 		if !reflect.DeepEqual(got, items[i].replies) {
-			s.tb.Fatalf("entry %d: answers %+v, want %+v", ents[i].Index, got, items[i].replies)
+			s.tb.Fatalf("entry %d: responses %+v, want %+v", ents[i].Index, got, items[i].replies)
 		}
 	}
 }
 
-// Who waits for answers must not change what is stored.
+// Who waits for responses must not change what is stored.
 func TestSinkDoesNotShow(t *testing.T) {
 	seed := uint64(seeds.One(t))
 	g := newGenerator(seed)

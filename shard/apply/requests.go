@@ -13,7 +13,7 @@ import (
 // Request ids (docs/design/atomic.md#request-ids). The shard that owns the lowest key of a write keeps the write's response in a
 // request record, and gives it to every repeat (A6). New records go into the current one of two generations. A Rotate deletes the
 // other generation and makes it the current one. Nothing else deletes a record, so neither the number of records nor the
-// timestamps of entries can shorten its life (A7). A record is:
+// timestamps of entries can shorten its lifetime (A7). A record is:
 //
 //	u8 code | u64 arg | payload
 

@@ -128,7 +128,7 @@ func TestCutsDoNotShowInRequestRecords(t *testing.T) {
 		got, ents = append(got, grouped.apply(ents[:n], false)...), ents[n:]
 	}
 	if !reflect.DeepEqual(got, want) || !reflect.DeepEqual(grouped.records(), single.records()) || grouped.dump() != single.dump() {
-		t.Errorf("the answers or records differ:\n%x\n%x", grouped.records(), single.records())
+		t.Errorf("the responses or records differ:\n%x\n%x", grouped.records(), single.records())
 	}
 }
 

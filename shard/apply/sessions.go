@@ -20,7 +20,7 @@ import (
 // The limits are part of the log's format: replicas with other ones would differ.
 const (
 	sessionAge   = 3600 * wire.TimestampSecond // for which a record is kept at least, unless there are too many
-	sessionAhead = 60 * wire.TimestampSecond   // by which a session may be born after the shard's stamp
+	sessionAhead = 60 * wire.TimestampSecond   // by which a session may be born after the shard's timestamp
 	maxSessions  = 32 << 10                    // records of a shard; then the older half goes
 	maxCopies    = 2 * maxSessions             // records that one split writes
 )
@@ -158,7 +158,7 @@ func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) 
 	return true, nil
 }
 
-// ok is decided for a write that has succeeded at the shard's stamp.
+// ok is decided for a write that has succeeded at the shard's timestamp.
 func (r *run) ok(op *wire.Op) { r.decided(op, result{code: wire.OK, version: r.m.state.Timestamp}) }
 
 // failed is decided for a write of which a step has failed on the row cur.
@@ -240,7 +240,7 @@ func (r *run) expireSessions() error {
 	return nil
 }
 
-// floorFor returns the lowest floor that leaves at most keep of the stamps above it.
+// floorFor returns the lowest floor that leaves at most keep of the timestamps above it.
 func floorFor(born []uint64, keep int) uint64 {
 	if len(born) <= keep {
 		return 0
@@ -249,7 +249,7 @@ func floorFor(born []uint64, keep int) uint64 {
 	return born[len(born)-keep-1]
 }
 
-// SplitAtomic returns what each of so many right-hand sides of a split inherits, but for the number of its parts. Each
+// SplitAtomic returns what each of so many right-hand sides of a split inherits, but for the number of its participants. Each
 // gets a copy of the session records (A2). If that would be too many for one batch, they get the newest.
 func (m *Machine) SplitAtomic(rights int) (engine.Atomic, error) {
 	a, keep := m.state.Atomic, maxCopies/rights

@@ -15,7 +15,7 @@ type Skips struct{ ranges []skip }
 // skip is the gap between two timestamps that the shard has had.
 type skip struct{ after, before uint64 }
 
-// Find reports whether a stamp was skipped, and returns the last stamp below it that the shard has had.
+// Find reports whether a timestamp was skipped, and returns the last timestamp below it that the shard has had.
 func (s *Skips) Find(timestamp uint64) (below uint64, skipped bool) {
 	if s != nil {
 		for _, r := range s.ranges {
@@ -30,7 +30,7 @@ func (s *Skips) Find(timestamp uint64) (below uint64, skipped bool) {
 // Skips returns what the machine has skipped since it was made. Like Removed, it is no part of the state.
 func (m *Machine) Skips() *Skips { return m.skips }
 
-// noteSkip records that the first write of a term takes the shard's stamp to next.
+// noteSkip records that the first write of a term takes the shard's timestamp to next.
 func (m *Machine) noteSkip(next uint64) {
 	var known []skip
 	if m.skips != nil {

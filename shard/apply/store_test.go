@@ -79,7 +79,7 @@ func (s *store) close() {
 	}
 }
 
-// crash loses power: what was not synced survives with the given chance. The machine is loaded anew.
+// crash loses power: what was not synced survives with the given chance. The machine is loaded again.
 func (s *store) crash(keepPercent int, seed int64) {
 	s.tb.Helper()
 	fs := s.fs.CrashClone(keepPercent, seed)
@@ -97,14 +97,14 @@ func (s *store) commit(b *engine.Batch, sync bool) {
 	b.Close()
 }
 
-// apply applies the entries in one call, commits, and returns the answers by entry.
+// apply applies the entries in one call, commits, and returns the responses by entry.
 func (s *store) apply(ents []raftpb.Entry, sync bool) [][]wire.Response {
 	s.tb.Helper()
 	out := make([][]wire.Response, len(ents))
 	b := s.engine.NewBatch()
 	err := s.m.Apply(b, ents, func(ent, op int, req uint64, resp wire.Response) {
 		if op != len(out[ent]) || req != resp.Req {
-			s.tb.Errorf("answer %d of entry %d comes as number %d (request %d, %d)", op, ent, len(out[ent]), req, resp.Req)
+			s.tb.Errorf("response %d of entry %d comes as number %d (request %d, %d)", op, ent, len(out[ent]), req, resp.Req)
 		}
 		out[ent] = append(out[ent], resp)
 	})

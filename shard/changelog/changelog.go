@@ -206,7 +206,7 @@ func (l *Log) Append(shard *base.Descriptor, events []feed.Event) (grown []*Hist
 	return grown
 }
 
-// Skip records that a span has reached a stamp by changes that were not appended, and wakes its followers. The changes have at least
+// Skip records that a span has reached a timestamp by changes that were not appended, and wakes its followers. The changes have at least
 // the version low, which is 0 if that is unknown. cause is what a reader is told who needs them.
 func (l *Log) Skip(span wire.Span, low, timestamp uint64, cause wire.Loss) {
 	l.mu.Lock()

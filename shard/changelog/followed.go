@@ -62,7 +62,7 @@ type History struct {
 	begun      chan struct{} // closed once the first Open has set the floor
 
 	// Guarded by Log.mu.
-	floor   feed.Map[uint64] // it has every change that this store has applied at a higher stamp (N1)
+	floor   feed.Map[uint64] // it has every change that this store has applied at a higher timestamp (N1)
 	chunks  []*Chunk
 	first   uint64        // offset of chunks[0]. It begins at random, so that offsets of other histories do not fit.
 	changed chan struct{} // nil: nobody waits
@@ -99,7 +99,7 @@ func (l *Log) Follows(start, end []byte) bool {
 }
 
 // Open returns the history of a span, which the caller has to Close. For a new one it calls present, once Follows knows of it.
-// That returns the stamps above which all changes will be appended.
+// That returns the timestamps above which all changes will be appended.
 func (l *Log) Open(span wire.Span, present func() feed.Map[uint64]) *History {
 	start, end := string(span.Start), string(span.End)
 	l.mu.Lock()
@@ -350,7 +350,7 @@ func (h *History) Changed() <-chan struct{} {
 
 // Excerpt is a contiguous section of a history.
 type Excerpt struct {
-	Floor  feed.Map[uint64] // changes up to these stamps may be missing
+	Floor  feed.Map[uint64] // changes up to these timestamps may be missing
 	Offset uint64           // of the first chunk
 	Chunks []*Chunk
 	More   bool

@@ -47,7 +47,7 @@ type readers struct {
 	unused    []*engine.Pin // for unlock to release
 	files     uint64        // the last Engine.KeptBytes
 
-	mayHaveOldBases bool          // a base behind the window may have lost its last reader; unlock sweeps
+	mayHaveOldBases bool          // a base behind the window may have lost its last reader; unlock drops it
 	freeingUntil    time.Duration // until when the engine may be deleting the files of idle readers
 
 	named     map[uint64]*reader // by wire.Renewal.Reader
@@ -60,8 +60,8 @@ type readers struct {
 
 	// What tells the cause of a loss.
 	losses  []loss
-	started removals // for each key, the stamp of its replica when the process started
-	arrived removals // for each key, the stamp at which it last arrived in a Raft snapshot
+	started removals // for each key, the timestamp of its replica when the process started
+	arrived removals // for each key, the timestamp at which it last arrived in a Raft snapshot
 }
 
 // baseRows is a base: the rows of the store at one instant, and their place among the changes. Log.mu guards its fields.
@@ -128,7 +128,7 @@ type skip struct {
 type departure struct {
 	wire.Span
 	settled uint64
-	arrived uint64 // the stamp at which the rows had arrived in a Raft snapshot, or 0
+	arrived uint64 // the timestamp at which the rows had arrived in a Raft snapshot, or 0
 	before  uint64 // the number of the first base that may lack the rows
 }
 
@@ -166,7 +166,7 @@ func (l *Log) addBaseLocked(s *segment) {
 		in: s, at: len(s.records), lost: wire.NoChange, least: wire.NoChange,
 	}
 	b.rows = l.cfg.Engine.Pin(b.lasting)
-	if b.lasting && b.from != wire.NoChange { // until the next sweep has found out whether a reader needs it
+	if b.lasting && b.from != wire.NoChange { // until dropOldBasesLocked has found out whether a reader needs it
 		b.rows.Hold(l.DiskLimit())
 	}
 	if b.lasting && !b.rows.Released() {
@@ -301,7 +301,7 @@ func (l *Log) departedLocked(span wire.Span, version uint64) (_ departure, ok bo
 }
 
 // firstPartLocked returns the first keys of a span, in the direction of a page, that have all arrived and departed together. If other
-// keys follow, cut is where the page ends; see Rows.StoppedAt.
+// keys follow, stop is where the page ends; see Rows.StoppedAt.
 //
 // The keys of one shard may have had different fates. Suppose that [a, m) was on n1 and [m, z) on n2 when a reader began. For their merge,
 // [m, z) has moved to n1. Now only n1 has the old rows of the first part, and only n2 those of the second. No node can serve a page that
@@ -550,7 +550,7 @@ func (l *Log) releaseBaseLocked(b *baseRows) {
 	}
 }
 
-// endBaseLocked ends the readers of a base, so that the next sweep drops it. The caller takes it from those that have a name.
+// endBaseLocked ends the readers of a base, so that dropOldBasesLocked drops it. The caller takes it from those that have a name.
 func (l *Log) endBaseLocked(b *baseRows, cause wire.Loss) {
 	if b.readers > 0 || l.now() < max(b.until, b.bestEffort.until) {
 		l.noteLossLocked(b.least, b.version, cause)

@@ -198,7 +198,7 @@ func TestEachLossHasItsCause(t *testing.T) {
 	}
 }
 
-// The version of an idle shard may be below the stamps that other shards had at the start of the process.
+// The version of an idle shard may be below the timestamps that other shards had at the start of the process.
 func TestAnEarlierRestartHidesNoCause(t *testing.T) {
 	withStore(t, 256<<10, func(s *testStore) {
 		idle, busy := userKey("idle"), userKey("busy")

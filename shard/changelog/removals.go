@@ -17,11 +17,11 @@ const (
 	removalBytes = 48 + maxRemovalKey
 )
 
-// removal says that rows of a span were removed at a stamp.
+// removal says that rows of a span were removed at a timestamp.
 type removal = feed.Piece[uint64]
 
-// removals has, for every key, a stamp above which its row was not removed. A removed row leaves no trace in the store, so this is
-// what proves that a span has lost no row since a version. The stamps may be too high, but never too low.
+// removals has, for every key, a timestamp above which its row was not removed. A removed row leaves no trace in the store, so this is
+// what proves that a span has lost no row since a version. The timestamps may be too high, but never too low.
 //
 // The latest removals are exact, because readers mostly ask about a recent version. The older ones are in a map of bounded size.
 // add never changes what a copy can see. So a copy is a snapshot, which costs nothing and needs no lock.
@@ -67,7 +67,7 @@ func removalsIn(events []feed.Event) (found []removal) {
 
 func (r *removals) bytes() int64 { return int64(cap(r.older)+2*cap(r.latest)) * removalBytes }
 
-// highest returns a stamp above which no row of a span was removed.
+// highest returns a timestamp above which no row of a span was removed.
 func (r *removals) highest(span wire.Span) (timestamp uint64) {
 	i := sort.Search(len(r.older), func(i int) bool { return r.older[i].End > string(span.Start) })
 	for ; i < len(r.older) && r.older[i].Start < string(span.End); i++ {
@@ -118,9 +118,9 @@ func joined(m feed.Map[uint64], limit int) feed.Map[uint64] {
 	return out
 }
 
-// Removed returns a stamp above which no row of a span was removed. The caller has opened its view of the engine before.
+// Removed returns a timestamp above which no row of a span was removed. The caller has opened its view of the engine before.
 //
-// It is exact for the latest removals of the store. It may be too high for older ones and for skips, and can then be the stamp
+// It is exact for the latest removals of the store. It may be too high for older ones and for skips, and can then be the timestamp
 // of another shard.
 func (l *Log) Removed(span wire.Span) uint64 {
 	l.mu.Lock()

@@ -78,7 +78,7 @@ type Rows struct {
 	base     *baseRows
 	segments []borrowed
 	span     wire.Span
-	spanStop []byte // the cut at the end of span, if that is only a part of what was asked for
+	spanStop []byte // the stop at the end of span, if that is only a part of what was asked for
 	version  uint64
 	reverse  bool
 
@@ -91,14 +91,14 @@ type Rows struct {
 	deadline time.Time
 	visited  int
 
-	key            []byte     // the last that was visited, or the position of the cut
+	key            []byte     // the last that was visited, or the position of the stop
 	row            feed.Event // its Key is not used
 	valid, stopped bool
 	err            error
 }
 
 // Rows returns the rows of a span as the writes with versions up to the given one have left them, or nil if l cannot prove them.
-// All changes of the span up to that version must have been appended or skipped. The page is cut where keys begin that have arrived at
+// All changes of the span up to that version must have been appended or skipped. The page stops where keys begin that have arrived at
 // the store or left it at another time.
 func (l *Log) Rows(span wire.Span, version uint64, reverse bool, work engine.Work) *Rows {
 	p := &Rows{log: l, span: span, version: version, reverse: reverse, work: work}
@@ -193,7 +193,7 @@ func (p *Rows) advance() {
 			return
 		case p.visited > 0 && (p.visited >= p.work.Keys || p.work.Time > 0 && time.Now().After(p.deadline)):
 			p.stopped = true
-			if p.reverse { // a cut in reverse names a key that the next page visits
+			if p.reverse { // a stop in reverse names a key that the next page visits
 				p.key = append(p.key[:0], key...)
 			}
 			return
@@ -235,7 +235,7 @@ func (p *Rows) visit() {
 	p.valid = p.row.Kind == feed.Put && p.Err() == nil
 }
 
-// Valid reports whether the page is at a row. When it turns false, Err and Cut say why.
+// Valid reports whether the page is at a row. When it turns false, Err and StoppedAt say why.
 func (p *Rows) Valid() bool { return p.valid }
 
 // Next moves to the next row, and reports whether there is one.
@@ -257,7 +257,7 @@ func (p *Rows) Header() engine.ValueHeader {
 // Value returns the user's bytes, valid until the next move.
 func (p *Rows) Value() []byte { return p.row.Value }
 
-// StoppedAt reports whether the page has stopped before the end of its span, and at which key. See engine.Iter.Cut.
+// StoppedAt reports whether the page has stopped before the end of its span, and at which key. See engine.Iter.StoppedAt.
 func (p *Rows) StoppedAt() (key []byte, ok bool) { return p.key, p.stopped }
 
 // Err returns the first failure. After one, the history is lost for this page, but the replica need not be damaged.

@@ -228,7 +228,7 @@ func TestTheHistoryReturnsTheTruthOrNothing(t *testing.T) {
 	})
 }
 
-// readIdleShards keeps the last stamp of an idle shard, which may be below every pin. Then the shard changes, and no read may fail.
+// readIdleShards keeps the last timestamp of an idle shard, which may be below every pin. Then the shard changes, and no read may fail.
 func readIdleShards(s *testStore, rnd *rand.Rand) {
 	idle, busy, moved := &testShard{prefix: "a", timestamp: 100}, &testShard{prefix: "b"}, &testShard{prefix: "c"}
 	write := func(h *testShard, id int) {

@@ -250,7 +250,7 @@ func (l *Log) Age(span wire.Span, version uint64) time.Duration {
 type Past struct {
 	// Rows has the rows of the whole store.
 	Rows *engine.Pin
-	// Removed is a stamp above which no row of the span was removed before Rows was pinned.
+	// Removed is a timestamp above which no row of the span was removed before Rows was pinned.
 	Removed uint64
 
 	log      *Log
@@ -318,7 +318,7 @@ func (p *Past) LastAbsence() (timestamp, version uint64, ok bool) {
 	return absent.Timestamp, absent.Version, absent.Kind != 0
 }
 
-// Chunks iterates over copies of the changes above a stamp.
+// Chunks iterates over copies of the changes above a timestamp.
 func (p *Past) Chunks(after uint64) iter.Seq[*Chunk] {
 	return func(yield func(*Chunk) bool) {
 		var c *Chunk

@@ -17,10 +17,10 @@ import (
 //	 24 u64 number of this body | 32 u64 highest body of the receiver that the sender has heard
 //	 40 u64 time asked for, in ns (0 unless flagAsks)
 //	 48 u64 body of the receiver that is granted support, 0: none | 56 u64 epoch | 64 u64 time granted, in ns
-//	 72 u64 releases of the receiver taken | 80 u64 questions of the receiver taken
-//	 88 u64 number of the first release | 96 u64 number of the first question
-//	104 u32 releases | 108 u32 questions
-//	112 releases, then questions, each: 0 u64 shard | 8 u64 term | 16 u64 replica of the follower, 0: whichever it has
+//	 72 u64 releases of the receiver taken | 80 u64 queries of the receiver taken
+//	 88 u64 number of the first release | 96 u64 number of the first query
+//	104 u32 releases | 108 u32 queries
+//	112 releases, then queries, each: 0 u64 shard | 8 u64 term | 16 u64 replica of the follower, 0: whichever it has
 //	    then, with flagCeiling: 0 u64 ceiling that the sender has recorded | 8 u64 ceiling that it wants, 0: none
 //
 // Numbers of bodies and items start at 1 and belong to one incarnation of their sender.
@@ -200,7 +200,7 @@ const maxPending = 16 << 10
 
 // list holds the numbered items that one peer has not acknowledged yet.
 // list is what one peer has yet to acknowledge, numbered. INVARIANT(list): items[i] has number first + i, and numbers
-// never repeat within a life. TestHintsArriveInOrderAndOnceUnderFaults tests this.
+// never repeat within an incarnation. TestHintsArriveInOrderAndOnceUnderFaults tests this.
 type list struct {
 	items []Group
 	first uint64 // number of items[0], or of the next item

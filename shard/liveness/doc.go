@@ -9,7 +9,7 @@
 //
 //	B  ── body n: "I ask for D; I have heard your body m" ──>  A
 //	        sent at s on B's clock                             received at r on A's clock: A promises until r + D
-//	B  <── body m+1: "your body n has support, epoch E" ───  A    (with A's next beat; at once if E is new)
+//	B  <── body m+1: "your body n has support, epoch E" ───  A    (with A's next heartbeat; at once if E is new)
 //	        B counts on A, under E, until s + D x (1 - margin)
 //
 // B stops to count on A before A's promise ends. For s was before r, and D x (1 - margin) on B's clock is over before D is
@@ -25,7 +25,7 @@
 // # Small print
 //
 // A supports only a store that receives its bodies: the request must name a body that A sent within the last three quarters
-// of D. A restarted A keeps the promises of its previous life by giving no votes until QuietUntil. A grants the lower of
+// of D. A restarted A keeps the promises of its previous incarnation by giving no votes until QuietUntil. A grants the lower of
 // what B asks for and its own setting, and B takes the greater of both margins. So different settings on two nodes cost
 // time, not safety.
 //

@@ -88,7 +88,7 @@ func newWorld(t testing.TB, seed uint64, stores int, config func(*Config)) *worl
 	return w
 }
 
-// start gives a store a new life.
+// start gives a store a new incarnation.
 func (s *testStore) start() {
 	s.incarnation++
 	s.paused, s.inbox = false, nil
@@ -224,7 +224,7 @@ func (w *world) counts(holder, supporter base.StoreID) bool {
 	return s != nil && s.Until > h.Boot()
 }
 
-// cutBoth ends, or mends, the traffic between two stores.
+// cutBoth ends, or restores, the traffic between two stores.
 func (w *world) cutBoth(a, b base.StoreID, cut bool) {
 	w.cut[[2]base.StoreID{a, b}], w.cut[[2]base.StoreID{b, a}] = cut, cut
 }

@@ -9,10 +9,10 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Beats. Tick reports what has lapsed and sends what is due. Run calls it by a timer, and tests call it in virtual
+// Heartbeats. Tick reports what has lapsed and sends what is due. Run calls it by a timer, and tests call it in virtual
 // time.
 
-// Run sends beats until ctx ends. After that Receive may still take bodies.
+// Run sends heartbeats until ctx ends. After that Receive may still take bodies.
 func (m *Monitor) Run(ctx context.Context) error {
 	m.mu.Lock()
 	m.mu.slack = m.cfg.Interval / slackShare
@@ -30,7 +30,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 	}
 }
 
-// inStep aligns the next beat with the process's other ticks, if one of those comes a little earlier.
+// inStep aligns the next heartbeat with the process's other ticks, if one of those comes a little earlier.
 func (m *Monitor) inStep(next time.Duration) time.Duration {
 	if at := clock.UntilAligned(m.cfg.Interval); at <= next && next-at < m.cfg.Interval/slackShare {
 		return at
@@ -38,7 +38,7 @@ func (m *Monitor) inStep(next time.Duration) time.Duration {
 	return next
 }
 
-// slackShare is the part of Interval by which a beat may leave early, to be aligned.
+// slackShare is the part of Interval by which a heartbeat may leave early, to be aligned.
 const slackShare = 4
 
 // Tick does what is due at boot time now, and returns after how long it wants to be called again, at most Interval.
@@ -85,7 +85,7 @@ func (p *peer) due(interval time.Duration) time.Duration {
 	return p.lastSent + interval
 }
 
-// urgentShare bounds how many bodies leave between two beats, however urgent they are.
+// urgentShare bounds how many bodies leave between two heartbeats, however urgent they are.
 const urgentShare = 10
 
 // lookLocked reports promises and support that have ended by time.
@@ -124,9 +124,9 @@ func (m *Monitor) lapsedLocked(p *peer, epoch uint64, why string) {
 	m.eventLocked(event{kind: lapse, store: p.store, epoch: epoch, why: why})
 }
 
-// wantedLocked reports whether a peer gets beats: it shares a group with this store, or believes so and has asked for
-// support lately. The state towards other stores is kept too, since the numbers of bodies must not start again within a
-// life.
+// wantedLocked reports whether a peer gets heartbeats: it shares a group with this store, or believes so and has asked for
+// support lately. The state towards other stores is kept too, since the numbers of bodies must not start again within an
+// incarnation.
 func (m *Monitor) wantedLocked(p *peer, now time.Duration) bool {
 	return m.cfg.Promise > 0 && (p.listed || p.asks && now-p.heardAt <= 2*m.cfg.Promise)
 }
@@ -156,7 +156,7 @@ const (
 )
 
 // check asks a store about the next part of the groups that follow a leader there. After the last part a new round
-// begins. Changes since the round began do no harm: the answer to an outdated question concerns an old term, and new
+// begins. Changes since the round began do no harm: the response to an outdated query concerns an old term, and new
 // groups are asked about in the next round.
 func (m *Monitor) check(store base.StoreID) {
 	m.mu.Lock()
@@ -261,7 +261,7 @@ func (m *Monitor) takeLocked(from base.StoreID, incarnation uint64, b *body, now
 		p.disk = b.disk
 		m.eventLocked(event{kind: diskLevel, store: from, disk: b.disk})
 	}
-	if b.to == m.cfg.Incarnation { // otherwise it answers bodies of an earlier life of this store
+	if b.to == m.cfg.Incarnation { // otherwise it answers bodies of an earlier incarnation of this store
 		m.heardLocked(p, b, now)
 	}
 	var items []Group
@@ -288,9 +288,9 @@ func (m *Monitor) takeLocked(from base.StoreID, incarnation uint64, b *body, now
 	return taken
 }
 
-// respondIfSlowLocked answers a request at once if it shows that bodies are slow. An answer that waited for the next beat might come
-// after the last support has ended. There is at most one such answer between two beats, and it does not move the next beat: stores
-// that beat in step bear longer delays.
+// respondIfSlowLocked answers a request at once if it shows that bodies are slow. A response that waited for the next heartbeat might come
+// after the last support has ended. There is at most one such response between two heartbeats, and it does not move the next heartbeat:
+// stores that send heartbeats in step bear longer delays.
 func (m *Monitor) respondIfSlowLocked(p *peer, now time.Duration, healthy bool) {
 	if p.responded || now-p.heardUs <= m.cfg.Interval+m.cfg.Interval/slackShare {
 		return
@@ -312,7 +312,7 @@ func (m *Monitor) newIncarnationLocked(p *peer, incarnation uint64) {
 	if h := p.held.Swap(nil); h != nil && p.counted {
 		m.eventLocked(event{kind: supportLost, store: p.store, epoch: h.Epoch, why: endRestart})
 	}
-	if p.incarnation != 0 { // what waits is for that life
+	if p.incarnation != 0 { // what waits is for that incarnation
 		p.releases.clear()
 		p.queries.clear()
 	}
@@ -367,7 +367,7 @@ func (m *Monitor) grantLocked(p *peer, b *body, now time.Duration) {
 		m.lateLocked(p, now)
 		return
 	}
-	again := p.granted != 0 // it had support in this life
+	again := p.granted != 0 // it had support in this incarnation
 	p.granted, p.grantedFor = b.seq, d
 	for {
 		pr := p.settle(now)
@@ -394,8 +394,8 @@ func (m *Monitor) grantLocked(p *peer, b *body, now time.Duration) {
 	}
 }
 
-// Longer promises. Where processes wait for processor time, beats come late and support lapses although both stores
-// live. Each lapse makes all groups of a store elect a new leader, which takes even more processor time. So if support
+// Longer promises. Where processes wait for CPU time, heartbeats come late and support lapses although both stores
+// live. Each lapse makes all groups of a store elect a new leader, which takes even more CPU time. So if support
 // lapses soon after it was restored, the promise gets twice as long, up to Config.MaxPromise. After each calm time
 // without a lapse it gets half as long again. The supporting store decides and tells the length with each promise, so
 // the stores need not agree on it.
@@ -433,7 +433,7 @@ func (m *Monitor) strainLocked(p *peer, now time.Duration) {
 }
 
 // lateLocked records that a store asks for support and names a body that left too long ago. If it names a later one
-// each time, it does receive the bodies, but its answers take longer than support lasts. It needs a longer promise to
+// each time, it does receive the bodies, but its responses take longer than support lasts. It needs a longer promise to
 // get any support.
 func (m *Monitor) lateLocked(p *peer, now time.Duration) {
 	s := &p.stretch
@@ -501,7 +501,7 @@ type recordKeeper struct {
 
 // KeepRecord keeps the longest promise on disk. If peers need longer promises, it raises the record and then allows
 // them. If they need shorter ones, it allows less, and lowers the record once no longer promise binds, including those
-// of earlier lives. Otherwise every later start would delay elections. Call it now and then from one goroutine.
+// of earlier incarnations. Otherwise every later start would delay elections. Call it now and then from one goroutine.
 func (m *Monitor) KeepRecord(rec PromiseRecord) error {
 	k := &m.keeper
 	want, allowed := m.longestWanted(), m.longestAllowed()

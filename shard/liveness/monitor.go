@@ -28,19 +28,19 @@ type Config struct {
 	Store       base.StoreID
 	Incarnation uint64 // raised and synced before
 
-	// Promise is D: the support that every beat asks for, and the most that is granted, at most an hour. It must be
+	// Promise is D: the support that every heartbeat asks for, and the most that is granted, at most an hour. It must be
 	// recorded in the store's ident before the Monitor takes its first body (V7). 0 means no leases: nothing is asked
-	// for, granted or sent, and only QuietUntil tells what an earlier life may have promised.
+	// for, granted or sent, and only QuietUntil tells what an earlier incarnation may have promised.
 	Promise time.Duration
 	// MaxPromise bounds promises that are longer than Promise, since support has lapsed repeatedly between two live
 	// stores; see KeepRecord. The default is Promise, which means that promises never get longer.
 	MaxPromise time.Duration
-	// Recorded is the longest promise that any earlier life of this store may have given. QuietUntil follows from it.
+	// Recorded is the longest promise that any earlier incarnation of this store may have given. QuietUntil follows from it.
 	Recorded time.Duration
 	// Margin bounds the relative error between the rates of two stores' clocks, in [0, 1). It has no default, so that a
 	// test can leave it out; nodes take the setting clock-margin, 0.05.
 	Margin float64
-	// Interval is the time between beats. The default is a little less than a third of Promise, chosen so that beats
+	// Interval is the time between heartbeats. The default is a little less than a third of Promise, chosen so that heartbeats
 	// divide a second or seconds divide them: a process that does other things each second wakes once for both.
 	Interval time.Duration
 	// CheckInterval is the mean time between two checks of what Follows returns (V8); default 10 s, negative: none.
@@ -88,7 +88,7 @@ type Hooks struct {
 	// OnReleased: a store says that it does not lead these groups at these terms (V8). Each is told once, unless the
 	// sender dropped it. The slice belongs to the callee.
 	OnReleased func(from base.StoreID, items []Group)
-	// Leads reports whether this store leads a group at a term, to answer the question of another store. nil: no answer
+	// Leads reports whether this store leads a group at a term, to answer the query of another store. nil: no response
 	// is given.
 	Leads func(g Group) bool
 	// Follows returns the groups in which a replica here has granted a lease to a leader on that store. nil: no checks.
@@ -145,8 +145,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// intervalOf returns the default interval. It leaves room for one lost body: an answer comes with the beat after the
-// request, and the next one must come before the support of a request two beats earlier is over, less the margin.
+// intervalOf returns the default interval. It leaves room for one lost body: a response comes with the heartbeat after the
+// request, and the next one must come before the support of a request two heartbeats earlier is over, less the margin.
 func intervalOf(promise time.Duration) time.Duration {
 	switch most := promise * 5 / 16; {
 	case promise == 0:
@@ -158,13 +158,13 @@ func intervalOf(promise time.Duration) time.Duration {
 	}
 }
 
-// An epoch is the incarnation of the supporting store and a counter within that life.
+// An epoch is the incarnation of the supporting store and a counter within that incarnation.
 const (
 	epochBits      = 32
 	maxIncarnation = 1<<(64-epochBits) - 1
 )
 
-// SplitEpoch returns an epoch's two halves: the incarnation of the store that gave it, and its count in that life.
+// SplitEpoch returns an epoch's two halves: the incarnation of the store that gave it, and its count in that incarnation.
 func SplitEpoch(epoch uint64) (incarnation, count uint64) {
 	return epoch >> epochBits, epoch & (1<<epochBits - 1)
 }
@@ -219,7 +219,7 @@ type peer struct {
 	sentAt    [sentRing]sentBody
 	lastSent  time.Duration
 	beaten    bool          // lastSent is set
-	urgent    bool          // something should not wait for the next beat
+	urgent    bool          // something should not wait for the next heartbeat
 	responded bool          // respondIfSlowLocked has sent a body since lastSent
 	heardUs   time.Duration // when the latest body left that it has received
 	hasHeard  bool
@@ -252,16 +252,16 @@ type Monitor struct {
 	mu struct {
 		sync.Mutex
 		counter         uint64 // of epochs
-		disk            uint8  // as of the last beat
+		disk            uint8  // as of the last heartbeat
 		ceiling, wanted uint64 // see SetCeiling
 		rng             *rand.Rand
 		events          []event       // not delivered yet
 		draining        bool          // by somebody
-		slack           time.Duration // by which beats leave early to be in step; only Run has any
+		slack           time.Duration // by which heartbeats leave early to be in step; only Run has any
 	}
 }
 
-// New returns a stopped Monitor; Run or Tick makes it beat. It panics on a Config that Validate refuses.
+// New returns a stopped Monitor; Run or Tick makes it send heartbeats. It panics on a Config that Validate refuses.
 func New(cfg Config) *Monitor {
 	cfg = cfg.withDefaults()
 	if err := cfg.Validate(); err != nil {
@@ -279,18 +279,18 @@ func New(cfg Config) *Monitor {
 	return m
 }
 
-// QuietUntil returns the boot time until which promises of an earlier life of this store may bind it: it neither votes
+// QuietUntil returns the boot time until which promises of an earlier incarnation of this store may bind it: it neither votes
 // nor campaigns before (V7). 0 or a past time means that there are none.
 func (m *Monitor) QuietUntil() time.Duration { return m.quiet }
 
 // Promise returns D, the length of a promise unless support has lapsed repeatedly.
 func (m *Monitor) Promise() time.Duration { return m.cfg.Promise }
 
-// Interval returns the time between two beats.
+// Interval returns the time between two heartbeats.
 func (m *Monitor) Interval() time.Duration { return m.cfg.Interval }
 
-// SetPeers says which stores share a group with this one. They get a beat in each interval and are asked for support. A
-// store that is left out keeps what it was promised. A store that sends beats is always answered.
+// SetPeers says which stores share a group with this one. They get a heartbeat in each interval and are asked for support. A
+// store that is left out keeps what it was promised. A store that sends heartbeats is always answered.
 func (m *Monitor) SetPeers(stores []base.StoreID) {
 	m.mu.Lock()
 	defer m.unlock()
@@ -398,7 +398,7 @@ func (p *peer) settle(now time.Duration) *promise {
 	}
 }
 
-// Release tells stores that a replica here no longer leads the group at this term (V8). It goes out with the next beats
+// Release tells stores that a replica here no longer leads the group at this term (V8). It goes out with the next heartbeats
 // until they acknowledge it. Call it after the lease of that term was withdrawn.
 func (m *Monitor) Release(to []base.StoreID, g Group) {
 	m.mu.Lock()
@@ -571,7 +571,7 @@ type Peer struct {
 	// Unreached: it says that it cannot open connections to this store.
 	Unreached bool
 
-	Pending int // releases and questions that it has not acknowledged
+	Pending int // releases and queries that it has not acknowledged
 }
 
 // Status returns the state towards all stores that are peers or were heard of lately, by id.

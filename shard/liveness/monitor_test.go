@@ -31,7 +31,7 @@ func settled(t testing.TB, stores int, config func(*Config)) *world {
 
 func TestTwoStoresSupportEachOtherWithinOneHeartbeat(t *testing.T) {
 	w := newWorld(t, 1, 2, nil)
-	w.run(30 * ms) // beats are 100 ms apart: what is urgent does not wait for one
+	w.run(30 * ms) // heartbeats are 100 ms apart: what is urgent does not wait for one
 	w.store(1).wantEvents("support n2 1.1 fresh=true")
 	w.store(2).wantEvents("support n1 1.1 fresh=true")
 }
@@ -45,7 +45,7 @@ func TestSupportCountsFromTheTimeOfSendingLessTheMargin(t *testing.T) {
 	w.run(time.Second)
 	last := b.mon.peer(1).lastSent
 	w.cut[[2]base.StoreID{2, 1}] = true
-	w.run(300 * ms) // the answer to the last request has come
+	w.run(300 * ms) // the response to the last request has come
 	if got, want := b.mon.Held(1).Until, last+760*ms; got > want || got < want-2*ms {
 		t.Errorf("counts until %s after sending, want 760ms", got-last)
 	}
@@ -106,11 +106,11 @@ func TestAShortPauseOfTheHolderKeepsTheEpoch(t *testing.T) {
 	w := settled(t, 2, nil)
 	b := w.store(2)
 	w.run(time.Second)
-	// Answers are lost for as long as an answer counts; the promise was prolonged a few times meanwhile.
+	// Responses are lost for as long as a response counts; the promise was prolonged a few times meanwhile.
 	w.cut[[2]base.StoreID{1, 2}] = true
 	w.run(790 * ms)
 	if w.counts(2, 1) {
-		t.Fatal("counts without an answer")
+		t.Fatal("counts without a response")
 	}
 	w.cut[[2]base.StoreID{1, 2}] = false
 	w.run(200 * ms)
@@ -119,7 +119,7 @@ func TestAShortPauseOfTheHolderKeepsTheEpoch(t *testing.T) {
 	}
 }
 
-// With beats as far apart as by default, and in step as on one machine, one body that is lost, whichever it is, ends no support
+// With heartbeats as far apart as by default, and in step as on one machine, one body that is lost, whichever it is, ends no support
 // on either side, while a round trip takes some milliseconds.
 func TestOneLostBodyEndsNoSupport(t *testing.T) {
 	if testing.Short() {
@@ -172,11 +172,11 @@ func TestARestartOfEitherStoreEndsSupport(t *testing.T) {
 	w.run(50 * ms)
 	b.wantEvents("lapse n1 2.1", "support n1 2.1 fresh=true")
 	if incarnation, _ := SplitEpoch(b.mon.Held(1).Epoch); incarnation != 2 {
-		t.Errorf("counts on epoch %x of an earlier life", b.mon.Held(1).Epoch)
+		t.Errorf("counts on epoch %x of an earlier incarnation", b.mon.Held(1).Epoch)
 	}
 }
 
-// TestResponsesToAnEarlierIncarnationCountForNothing: numbers of bodies start anew with each life.
+// TestResponsesToAnEarlierIncarnationCountForNothing: numbers of bodies start from scratch with each incarnation.
 func TestResponsesToAnEarlierIncarnationCountForNothing(t *testing.T) {
 	w := settled(t, 2, nil)
 	b := w.store(2)
@@ -189,7 +189,7 @@ func TestResponsesToAnEarlierIncarnationCountForNothing(t *testing.T) {
 	b.takeEvents()
 	b.mon.Receive(1, 1, old.append(nil))
 	if b.mon.Held(1) != nil {
-		t.Error("counts on an answer to its previous life")
+		t.Error("counts on a response to its previous incarnation")
 	}
 	b.wantEvents()
 }
@@ -274,9 +274,9 @@ func TestAStartedStoreIsQuietForTheRecordedPromise(t *testing.T) {
 	w := newWorld(t, 1, 1, nil)
 	s := w.store(1)
 	if s.mon.QuietUntil() > s.Boot() {
-		t.Error("the first life of a store has promised nothing before")
+		t.Error("the first incarnation of a store has promised nothing before")
 	}
-	s.recorded = 3 * time.Second // by a life with another setting
+	s.recorded = 3 * time.Second // by an incarnation with another setting
 	w.run(time.Second)
 	s.kill()
 	s.start()
@@ -297,7 +297,7 @@ func TestDifferentSettingsCostTimeNotSafety(t *testing.T) {
 	w.run(time.Second)
 	for _, s := range w.stores {
 		other := 3 - s.id
-		// A beat of 100 ms, and as much until the answer's.
+		// A heartbeat of 100 ms, and as much until the response's.
 		left := s.mon.Held(other).Until - s.Boot()
 		if left > 640*ms || left < 430*ms {
 			t.Errorf("%s counts on %s for %s, want less than 80 %% of 800 ms", s.id, other, left)
@@ -385,7 +385,7 @@ func TestEverySupporterChecksNowAndThenWhomItFollows(t *testing.T) {
 	w.run(40 * time.Second)
 	a := w.store(1)
 	if n := len(a.released); n < 2 || n > 8 || calls > 16 {
-		t.Errorf("%d answers, %d checks of two stores in 40 s, want one in 5 to 15 s", n, calls)
+		t.Errorf("%d responses, %d checks of two stores in 40 s, want one in 5 to 15 s", n, calls)
 	}
 }
 
@@ -494,7 +494,7 @@ func TestHeartbeatsAreFewHoweverMuchIsUrgent(t *testing.T) {
 	before := w.store(1).sent
 	w.run(10 * time.Second)
 	if n := w.store(1).sent - before; n < 95 || n > 105 {
-		t.Errorf("%d beats in 10 s, want one in 100 ms", n)
+		t.Errorf("%d heartbeats in 10 s, want one in 100 ms", n)
 	}
 	before = w.store(1).sent
 	for range 1000 {
@@ -601,7 +601,7 @@ func TestRunSendsHeartbeatsAndSeesLapsesInTime(t *testing.T) {
 		mu.Lock()
 		defer mu.Unlock()
 		if after := lapse - cut; after > 802*ms || after < 690*ms {
-			t.Errorf("the lapse was reported %s after the last beat could leave", after)
+			t.Errorf("the lapse was reported %s after the last heartbeat could leave", after)
 		}
 	})
 }
@@ -679,7 +679,7 @@ func TestSupportThatLapsesAgainAndAgainLastsLongerUntilItHolds(t *testing.T) {
 		if !longer {
 			continue
 		}
-		// With processor time enough they are as short as before, on record too.
+		// With CPU time enough they are as short as before, on record too.
 		for range 5 {
 			w.run(calmTime)
 			for _, s := range w.stores {

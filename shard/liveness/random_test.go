@@ -119,7 +119,7 @@ func TestNobodyCountsOnSupportThatHasEnded(t *testing.T) {
 			stretches++
 		}
 		w.calm()
-		w.run(5 * time.Second) // a promise of 3.2 s may have been made to an earlier life
+		w.run(5 * time.Second) // a promise of 3.2 s may have been made to an earlier incarnation
 		for _, a := range w.stores {
 			lapses, restarts = lapses+len(a.ended), restarts+int(a.incarnation)-1
 			for _, b := range w.stores {

@@ -24,14 +24,14 @@ type skewed struct {
 // Boot implements clock.Clock.
 func (c skewed) Boot() time.Duration { return c.offset + time.Duration(c.rate*float64(c.Clock.Boot())) }
 
-// liveAsks carries questions for read indexes between the stores of a live cluster, on paths of their own: they may get
+// liveAsks carries requests for read indexes between the stores of a live cluster, on paths of their own: they may get
 // through where raft's messages do not. Some get lost, some take long.
 type liveAsks struct {
 	mu  sync.Mutex
 	rng *rand.Rand
 }
 
-// fate draws what becomes of a question.
+// fate draws what becomes of a request.
 func (a *liveAsks) fate(seed int64) (there, back time.Duration, lost bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -102,7 +102,7 @@ func TestReadsWithoutAQuorumAreBoundedAndEnd(t *testing.T) {
 		codes := map[wire.Code]int{}
 		for _, r := range all {
 			if !r.done {
-				t.Fatal("a read without a quorum has no answer after its time-out")
+				t.Fatal("a read without a quorum has no response after its time-out")
 			}
 			codes[r.response.Code]++
 		}
@@ -251,7 +251,7 @@ func crashesOfOpen(t *testing.T, fs *engine.FS, seed int64) (clones []*engine.FS
 	return clones
 }
 
-// etcd#13766 and the promise of a leader to its clients: a power loss of everybody while writes are under way, many
+// etcd#13766 and the promise of a leader to its clients: a power loss of everybody while writes are in flight, many
 // times over, with what was acknowledged counted outside.
 func TestRepeatedPowerLossOfAllStoresKeepsEveryAcknowledgedWrite(t *testing.T) {
 	withAndWithoutLeases(t, powerLosses)

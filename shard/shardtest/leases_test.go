@@ -103,7 +103,7 @@ func (n *liveNode) clock() clock.Clock {
 	return n.time
 }
 
-// inlet takes what the network delivers to one life of a store, and hands it on from a goroutine of its own: a store that
+// inlet takes what the network delivers to one incarnation of a store, and hands it on from a goroutine of its own: a store that
 // stands still must not hold up the network.
 type inlet struct {
 	store *shard.Store
@@ -155,7 +155,7 @@ func (in *inlet) Liveness(from base.StoreID, incarnation uint64, payload []byte)
 	in.push(func() { in.store.Liveness(from, incarnation, payload) })
 }
 
-// newMonitor makes the Monitor of a life of a store; send is called once that runs.
+// newMonitor makes the Monitor of an incarnation of a store; send is called once that runs.
 func newMonitor(id base.StoreID, incarnation uint64, c clock.Clock, stores int, send func(base.StoreID, []byte)) *liveness.Monitor {
 	cfg := liveness.Config{
 		Store: id, Incarnation: incarnation, Promise: promise, Margin: margin, Interval: tick, Clock: c, Send: send,

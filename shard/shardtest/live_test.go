@@ -231,7 +231,7 @@ func (w *waiter) wait() wire.Response {
 	}
 }
 
-// do sends one operation to a store and returns its answer; Ambiguous if the store dies meanwhile.
+// do sends one operation to a store and returns its response; Ambiguous if the store dies meanwhile.
 func (n *liveNode) do(op *wire.Op) (resp wire.Response) {
 	store, _, ok := n.use()
 	if !ok {

@@ -65,7 +65,7 @@ type decided struct {
 	sum        uint32
 }
 
-// member is what a store has promised about one group, and how far its log has been checked in this life.
+// member is what a store has promised about one group, and how far its log has been checked in this incarnation.
 type member struct {
 	term     uint64                  // highest that any of its messages stood for
 	sent     map[base.StoreID]uint64 // term of the last message to each store

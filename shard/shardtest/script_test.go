@@ -18,8 +18,8 @@ import (
 )
 
 // TestScripts runs the scripts of testdata. What a command prints is all that happened while it ran: messages as they
-// leave a store (not as they arrive), leaders as they are seen, answers. "(disk held)" marks what left a store whose
-// disk stands still, so before the sync of anything new. -rewrite writes the files anew.
+// leave a store (not as they arrive), leaders as they are seen, responses. "(disk held)" marks what left a store whose
+// disk stands still, so before the sync of anything new. -rewrite writes the files again.
 //
 //	stores n=3 [entry-bytes=n] [msg-bytes=n] [reads=n] [messages=no]
 //	                                                     starts stores; msg-bytes=1 gives one entry a message

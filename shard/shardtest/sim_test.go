@@ -124,7 +124,7 @@ func (s *sim) fork(world int, keep []int) *sim {
 	return w
 }
 
-// add starts one more store on a file system that has seen so many lives.
+// add starts one more store on a file system that has seen so many incarnations.
 func (s *sim) add(fs *engine.FS, incarnations uint64) *node {
 	s.t.Helper()
 	n := &node{s: s, id: base.StoreID(len(s.nodes) + 1), fs: fs, incarnation: incarnations}

@@ -87,7 +87,7 @@ func (m *machine) Update(entries []statemachine.Entry) ([]statemachine.Entry, er
 	return entries, b.Commit(pebble.NoSync)
 }
 
-// Lookup takes the frame of a get or a scan and returns the body of its answer.
+// Lookup takes the frame of a get or a scan and returns the body of its response.
 func (m *machine) Lookup(query any) (any, error) {
 	call := query.(front.Frame)
 	if call.Kind == front.Get {

@@ -30,7 +30,7 @@ type pending struct {
 	state *dragonboat.RequestState
 }
 
-// queues are the calls under way of one shard.
+// queues are the calls in flight of one shard.
 type queues struct {
 	session       *client.Session
 	writes, reads chan pending

@@ -17,7 +17,7 @@ import (
 // leaves the store either before or after the whole step.
 
 // CreateReplica writes the first state of a replica of a new shard: mark, descriptor, applied, truncated and hard state
-// at InitialIndex and InitialTerm, and the shard's first data with version stamp. Commit it synced.
+// at InitialIndex and InitialTerm, and the shard's first data with version timestamp. Commit it synced.
 func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, timestamp uint64, data []layout.KV) {
 	st := (&SplitRight{Desc: d, Replica: id, Timestamp: timestamp}).State()
 	if _, ok := d.Replica(id); !ok || len(st.Applied.Conf.VotersOutgoing) > 0 {

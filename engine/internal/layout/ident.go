@@ -326,7 +326,7 @@ func DecodeRecovery(b []byte) (*Recovery, error) {
 // directory whose counter is behind what a peer remembers is an old copy that has forgotten acknowledgements. The old copy's
 // counter may have grown too, so the record also lists, by random id, the process runs in which the counter grew.
 //
-//	tally  u8 version | u64 count | u16 lives | lives times: u64 id, u64 count before it | u32 crc      (the store is in the key)
+//	tally  u8 version | u64 count | u16 incarnations | incarnations times: u64 id, u64 count before it | u32 crc      (the store is in the key)
 
 // Tally is a store's write counter, as far as the holder of the record knows it.
 type Tally struct {
@@ -390,7 +390,7 @@ func DecodeTally(store base.StoreID, b []byte) (Tally, error) {
 	return t, nil
 }
 
-// TallyOf returns what is on record for a store; its Count is 0 if nothing is. Lives must not be changed.
+// TallyOf returns what is on record for a store; its Count is 0 if nothing is. Incarnations must not be changed.
 func (id *Ident) TallyOf(s base.StoreID) Tally {
 	if i, ok := FindTally(id.Tallies, s); ok {
 		return id.Tallies[i]

@@ -94,7 +94,7 @@ type Freeze struct {
 	ID        uint64       // of the merge
 	Into      base.ShardID // the left neighbour, whose log decides
 	IntoEpoch base.Epoch   // the merge can be decided only while the left neighbour has this epoch
-	Index     uint64       // of the Freeze in this shard's log: the shard's data and Stamp do not change after it
+	Index     uint64       // of the Freeze in this shard's log: the shard's data and Timestamp do not change after it
 }
 
 // MergeRecord is the outcome of one merge, as decided by the Raft log of the left shard.
@@ -249,7 +249,7 @@ func DecodeSession(key, value []byte) (Session, error) {
 	return Session{ID: U64At(key, ShardKeyLen), Sequence: U64At(value, 1), Data: value[SessionFixedLen:]}, nil
 }
 
-// ParticipantSpan returns the bounds of a shard's part records.
+// ParticipantSpan returns the bounds of a shard's participant records.
 func ParticipantSpan(shard base.ShardID) (lo, hi []byte) {
 	lo, hi = make([]byte, SessionKeyLen+1), make([]byte, SessionKeyLen)
 	PutSessionKey(lo, shard, 0)

@@ -17,7 +17,7 @@ import (
 //	ReplicaMark     u8 version | u64 replica | u64 next replica
 //	HardState       u8 version | u64 term | u64 vote | u64 commit
 //	TruncatedState  u8 version 2 | u64 index | u64 term | conf      (version 1 had no conf)
-//	AppliedState    u8 version 2 | u64 index | u64 term | u64 stamp | u64 put bytes | u64 put ops | u64 delete ops
+//	AppliedState    u8 version 2 | u64 index | u64 term | u64 timestamp | u64 put bytes | u64 put ops | u64 delete ops
 //	                u8 parts | freeze iff parts & 1 | merges iff parts & 2 | u64 end since iff parts & 4
 //	                atomic iff parts & 8 | requests iff parts & 16 | conf
 //	                (version 1 had no parts, and no byte for them)
@@ -27,7 +27,7 @@ import (
 //	requests        u32 rotations | u8 generations
 //	conf            u8 auto leave | u8 voters | u8 learners | u8 outgoing voters | u8 next learners | u64 ids ...
 //	log entry       u8 version | u8 type | u64 term | data            (the index is in the key)
-//	value           u8 version | u8 flags | u64 stamp | u64 expiry iff flags & 0x80 | user bytes
+//	value           u8 version | u8 flags | u64 timestamp | u64 expiry iff flags & 0x80 | user bytes
 //
 // Descriptors are encoded by package base. A decoder accepts only what an encoder writes or once wrote, so each value has one
 // encoding per version.

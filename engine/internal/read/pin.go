@@ -15,7 +15,7 @@ import (
 // concurrent use.
 //
 // A plain pin is an iterator that is never positioned. It has no effect on flushes and compactions, but it keeps the memtables of its
-// instant, so few should live for long. A lasting pin is a View of the users' keys. The next flush writes the rows that it shows, and
+// instant, so few should live for long. A lasting pin is a view of the users' keys. The next flush writes the rows that it shows, and
 // from then on it keeps only files.
 type Pin struct {
 	pins *Pins

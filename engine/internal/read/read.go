@@ -223,7 +223,7 @@ const (
 	GapKeys = 256
 )
 
-// NewPage is NewIter with a bound on its work. When it has stopped for that, Valid is false, Err nil, and Cut says where.
+// NewPage is NewIter with a bound on its work. When it has stopped for that, Valid is false, Err nil, and StoppedAt says where.
 func (r *Reader) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
 	if len(lo) == 0 || len(hi) == 0 {
 		return nil, fmt.Errorf("page of [%x, %x): bounds must not be empty: %w", lo, hi, storeerr.ErrInvalidKey)
@@ -370,7 +370,7 @@ func (i *Iter) seekPage(lo, hi []byte) {
 	i.at(i.it.SeekGEWithLimit(from, i.work.limit[:]))
 }
 
-// Resume continues a page that was cut, in the same state of the database and with a new bound.
+// Resume continues a page that has stopped early, in the same state of the database and with a new bound.
 func (i *Iter) Resume(w Work) {
 	i.allow(w)
 	if i.reverse {

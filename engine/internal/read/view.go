@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// ErrViewLost is returned by OpenView when the shard's range is being replaced or keeps moving. Nothing is damaged:
+// ErrViewLost is returned by OpenShardView when the shard's range is being replaced or keeps moving. Nothing is damaged:
 // open the view again, after a moment.
 var ErrViewLost = errors.New("the shard's range is being replaced or moved: open the view again")
 
@@ -32,7 +32,7 @@ var ErrViewClosed = errors.New("the view is closed")
 // deletions or excises (rules W1, W2). It holds disk space that compactions would free, so it should live for minutes, not days.
 // It is safe for concurrent use. Close it before the engine.
 //
-// A View is one of Pebble's EventuallyFileOnlySnapshots. An excise would remove keys from such a snapshot while it still depends
+// A ShardView is one of Pebble's EventuallyFileOnlySnapshots. An excise would remove keys from such a snapshot while it still depends
 // on the memtable, and Pebble panics if the snapshot was opened after the excise began. So every excise is announced to Views: no
 // view may be opened over the range meanwhile, and a flush makes the open views independent of the memtable.
 type ShardView struct {
@@ -69,7 +69,7 @@ func NewViews(r *Reader, chunks *chunk.Builder) *Views {
 	return s
 }
 
-// viewAttempts is how often OpenView starts again when the range moved under it: splits of one shard come seconds apart.
+// viewAttempts is how often OpenShardView starts again when the range moved under it: splits of one shard come seconds apart.
 const viewAttempts = 10
 
 // OpenShardView opens a view of the shard's current state.

@@ -23,7 +23,7 @@ import (
 // A rewrite copies the values that tables still refer to, and drops the garbage. Pebble picks the file with the most garbage
 // until the fraction of garbage in all files is below a target. Rewrites run only while a pass allows them.
 //
-// A compaction copies the values of its rows when its tables refer to too many blob files, or for a sweep. It must not do so
+// A compaction copies the values of its rows when its tables refer to too many blob files, or for a repack. It must not do so
 // while a blob file is damaged, because it would fail again and again. space.Jobs decides whether the values fit on the disk.
 type BlobRewrites struct {
 	damage  *damage.Registry

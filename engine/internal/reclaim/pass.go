@@ -39,7 +39,7 @@ type pass struct {
 	*Reclaimer
 	tolerance  tolerance
 	requested  bool
-	repacks    bool // heavy overwrites have ended, so the pass first sweeps all stripes that are worth it
+	repacks    bool // heavy overwrites have ended, so the pass first repacks all stripes that are worth it
 	yields     bool // space is not pressing, so it pauses during a census if the governor says so
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
 

@@ -276,7 +276,7 @@ func TestAPassRanksHigherWhileSpaceIsPressing(t *testing.T) {
 	}
 }
 
-// newOverwritten returns a Reclaimer without edges whose garbage is 3/4 of the live values. A sweep would take three steps.
+// newOverwritten returns a Reclaimer without edges whose garbage is 3/4 of the live values. A repack would take three steps.
 func newOverwritten(t *testing.T) *Reclaimer {
 	r := newReclaimer(t)
 	r.MemTableBytes = 1 << 10
@@ -298,7 +298,7 @@ func TestALargeStoreWithoutStripesIsLeftToPasses(t *testing.T) {
 		r := newOverwritten(t)
 		r.Repack(t.Context())
 		if r.copiedBytes() > 0 || r.repacker.credit >= 0 {
-			t.Fatalf("%.0f bytes were swept, and the credit is %.0f", r.copiedBytes(), r.repacker.credit)
+			t.Fatalf("%.0f bytes were repacked, and the credit is %.0f", r.copiedBytes(), r.repacker.credit)
 		}
 		r.Poll(t.Context())
 		if u := r.usageOf(r.DB.Metrics()); u.garbage > usualGarbage*u.live {
@@ -346,7 +346,7 @@ func TestOnlyWritesThatOutrunTheRepacksAreADebt(t *testing.T) {
 	}
 }
 
-// repackWhole sweeps a store without edges, as if it were one stripe of a larger store.
+// repackWhole repacks a store without edges, as if it were one stripe of a larger store.
 func (r *Reclaimer) repackWhole(ctx context.Context) bool {
 	u := r.usageOf(r.DB.Metrics())
 	u.scale *= stripes
@@ -367,7 +367,7 @@ func TestARepackFreesTheGarbageOfValuesThatAreInOrder(t *testing.T) {
 	})
 }
 
-// newInterrupted is newOverwritten after the first step of a sweep.
+// newInterrupted is newOverwritten after the first step of a repack.
 func newInterrupted(t *testing.T) *Reclaimer {
 	r := newOverwritten(t)
 	r.ViewsOpen = func() bool { return r.copiedBytes() > 0 }
@@ -382,7 +382,7 @@ func TestARepackDoesNotResumeAfterAPassHasDoneItsWork(t *testing.T) {
 		r.Request()
 		r.Poll(t.Context())
 		if r.repackWhole(t.Context()) {
-			t.Error("a store without garbage was swept")
+			t.Error("a store without garbage was repacked")
 		}
 	})
 }
@@ -410,7 +410,7 @@ func TestTheRepacksOfAPassAreCountedOnce(t *testing.T) {
 		r.Poll(t.Context())
 		got, want := testutil.Value(t, r.Reclaimed), float64(before-r.UsedBytes())
 		if r.copiedBytes() == 0 || math.Abs(got-want) > want/10 {
-			t.Errorf("%.0f bytes were swept, %.0f freed and %.0f counted", r.copiedBytes(), want, got)
+			t.Errorf("%.0f bytes were repacked, %.0f freed and %.0f counted", r.copiedBytes(), want, got)
 		}
 	})
 }
@@ -425,7 +425,7 @@ func TestAPassGetsItsTurnRightAfterARepack(t *testing.T) {
 		defer cancel()
 		r.Run(ctx)
 		if r.repacker.ended == 0 || r.loop.ended == 0 {
-			t.Errorf("before the first tick, a sweep has run: %t, and a pass: %t", r.repacker.ended > 0, r.loop.ended > 0)
+			t.Errorf("before the first tick, a repack has run: %t, and a pass: %t", r.repacker.ended > 0, r.loop.ended > 0)
 		}
 	})
 }

@@ -8,7 +8,7 @@
 //	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
 //	Files   It waits until Pebble has deleted the old files.
 //
-// Between passes, sweeps bound the garbage that overwrites leave in blob files (repack.go), values that are often
+// Between passes, repacks bound the garbage that overwrites leave in blob files (repack.go), values that are often
 // scanned are copied into key order (scanned.go), and small files are merged (smallfiles.go).
 //
 // The Reclaimer keeps only the edges of its stripes on disk. It makes one pass after each start, and further passes only after writes.
@@ -130,7 +130,7 @@ type Reclaimer struct {
 
 	written    atomic.Bool  // keys have changed since the last tick
 	sparing    atomic.Bool  // the running pass must end no reader
-	deferrable atomic.Int64 // running sweeps, and passes while space is not pressing
+	deferrable atomic.Int64 // running repacks, and passes while space is not pressing
 	hurried    atomic.Int64 // calls of Compact that have used half of their time
 	awaited    atomic.Int64 // calls of Compact in progress
 	wake       chan struct{}
@@ -223,7 +223,7 @@ func (r *Reclaimer) TakeCompacted() (lo, hi []byte) {
 	return keys.Lo, keys.Hi
 }
 
-// Run makes sweeps and passes until ctx ends.
+// Run makes repacks and passes until ctx ends.
 func (r *Reclaimer) Run(ctx context.Context) {
 	tick := time.NewTimer(clock.UntilAligned(Tick))
 	defer tick.Stop()
@@ -266,7 +266,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	switch {
 	case p.requested:
 		p.tolerance = tolerance{keys: 0.01, values: 0.01}
-		r.repacker.began.Store(0) // this pass makes no sweeps, so writes must not wait for them
+		r.repacker.began.Store(0) // this pass makes no repacks, so writes must not wait for them
 	case !l.changed && !l.again && len(l.left) == 0:
 		return
 	case pressed && now >= min(l.due, l.ended+maxIntervalWhenLow):
@@ -277,7 +277,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 		return
 	}
 	if r.repacker.repacked && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
-		// The sweeps are about to drop ordinary amounts of garbage anyway.
+		// The repacks are about to drop ordinary amounts of garbage anyway.
 		p.tolerance.keys, p.tolerance.values = usualGarbage, usualGarbage/(1+usualGarbage)
 	}
 	p.repacks = r.repacker.repacked && quiet && !p.requested
@@ -328,7 +328,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	}
 }
 
-// overdue reports whether the writes since the last pass have left garbage that sweeps do not remove.
+// overdue reports whether the writes since the last pass have left garbage that repacks do not remove.
 func (r *Reclaimer) overdue() bool {
 	u := r.usageOf(r.DB.Metrics())
 	written := float64(u.flushed-max(r.loop.flushed, r.repacker.ended)) * u.expansion
@@ -394,7 +394,7 @@ func (r *Reclaimer) checkReaders(written, replaced uint64) error {
 }
 
 // checkCopy is checkCopyOfRank for a copy that only reclaims space. Beside a view, it leaves the margin to the writes, whose garbage no
-// sweep removes meanwhile.
+// repack removes meanwhile.
 func (r *Reclaimer) checkCopy(n uint64) error { return r.checkCopyOfRank(freespace.Optional, n) }
 
 // checkCopyOfRank returns an error if the disk has no room for a copy of n live bytes. The jobs that write the copy reserve its space.

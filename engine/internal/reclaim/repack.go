@@ -18,34 +18,34 @@ import (
 )
 
 // Overwrites can fill the blob files with garbage long before a pass is due. So the Reclaimer also checks the garbage after each
-// flush. If there is too much, it sweeps: it compacts a range and copies its values in key order, which makes scans cheap too.
+// flush. If there is too much, it repacks: it compacts a range and copies its values in key order, which makes scans cheap too.
 //
 // A blob file is freed only when all its values have been copied, and a flush has values from everywhere. The keys are therefore
-// divided into a few stripes, and flushes and compactions end their files at the edges. A sweep takes the stripe where it frees the
+// divided into a few stripes, and flushes and compactions end their files at the edges. A repack takes the stripe where it frees the
 // most for each copied byte. Under uniform writes the stripes take turns, and each has twice the mean garbage when its turn comes.
 //
-// Files cross the edges if they are older than these, or were written while files were not cut (stripes.go). A sweep
-// does not count on freeing such files. If no stripe is worth a sweep, the garbage makes a pass due instead.
+// Files cross the edges if they are older than these, or were written while files were not cut (stripes.go). A repack
+// does not count on freeing such files. If no stripe is worth a repack, the garbage makes a pass due instead.
 const (
-	// repackFrom is the ratio of garbage to live values from which stripes are swept, and usualGarbage the ratio at which the sweeps
+	// repackFrom is the ratio of garbage to live values from which stripes are repacked, and usualGarbage the ratio at which the repacks
 	// keep up with uniform overwrites.
 	repackFrom, usualGarbage = 0.25, 0.36
-	// overdueFrom is the ratio from which writes slow down for a sweep, or a pass begins.
+	// overdueFrom is the ratio from which writes slow down for a repack, or a pass begins.
 	overdueFrom = 0.6
-	// leastGain is the least that a sweep must free for each byte that it copies.
+	// leastGain is the least that a repack must free for each byte that it copies.
 	leastGain = 1.0 / 6
 	// leastScale is the size, in memtables, to which the ratios apply in a smaller store. Most blob files of a small store soon
 	// become garbage as a whole.
 	leastScale = 40
 	// stripes is about the number of stripes. Each adds two files to a flush.
 	stripes = 12
-	// largestStripe is the largest fraction of usage.scale that a sweep copies. Without edges, the whole store is one stripe.
+	// largestStripe is the largest fraction of usage.scale that a repack copies. Without edges, the whole store is one stripe.
 	largestStripe = 0.25
-	// mostCredit is the fraction of usage.scale that may be saved up as credit. A failed attempt to sweep costs as much.
+	// mostCredit is the fraction of usage.scale that may be saved up as credit. A failed attempt to repack costs as much.
 	mostCredit = 0.25 / stripes
 	// stripedFrom is the size of the values, in memtables, from which a store has stripes.
 	stripedFrom = 4
-	// stepMemTables bounds one compaction of a sweep, for which other compactions may have to wait. Each step forces a flush.
+	// stepMemTables bounds one compaction of a repack, for which other compactions may have to wait. Each step forces a flush.
 	stepMemTables = 12
 )
 
@@ -55,23 +55,23 @@ var (
 	errUnsortable = errors.New("the range has no tables, or a damaged one")
 )
 
-// repacker is the state of the sweeps.
+// repacker is the state of the repacks.
 type repacker struct {
 	wake  chan struct{}
 	cuts  atomic.Pointer[edges] // nil while files are not cut
-	step  atomic.Pointer[edges] // the bounds of the running step of a sweep, or nil
-	began atomic.Uint64         // usage.flushed at the start of the running series of sweeps; 0 if there is none
+	step  atomic.Pointer[edges] // the bounds of the running step of a repack, or nil
+	began atomic.Uint64         // usage.flushed at the start of the running series of repacks; 0 if there is none
 
-	// Owned by the goroutine that calls Sweep and Poll.
+	// Owned by the goroutine that calls Repack and Poll.
 	edges       edges
 	flushed     uint64  // usage.flushed at the last check
 	saved       bool    // the file has these edges
 	checked     usage   // when the edges were last checked
-	overwritten bool    // between the last two checks, enough writes have replaced values that sweeps will begin
-	ended       uint64  // usage.flushed at the end of the last sweep
-	credit      float64 // bytes that may be copied; a sweep may overdraw it
-	left        stripe  // what an interrupted sweep has still to do; Hi is nil if there is none
-	freed       float64 // bytes that sweeps have added to Config.Reclaimed since the last pass began
+	overwritten bool    // between the last two checks, enough writes have replaced values that repacks will begin
+	ended       uint64  // usage.flushed at the end of the last repack
+	credit      float64 // bytes that may be copied; a repack may overdraw it
+	left        stripe  // what an interrupted repack has still to do; Hi is nil if there is none
+	freed       float64 // bytes that repacks have added to Config.Reclaimed since the last pass began
 	repacked    bool    // since the last pass
 }
 
@@ -101,7 +101,7 @@ func (r *Reclaimer) usageOf(m *pebble.Metrics) usage {
 	return u
 }
 
-// copiesPerWrite returns how many bytes are swept for each flushed byte. At usualGarbage, a sweep frees twice that ratio for each
+// copiesPerWrite returns how many bytes are repacked for each flushed byte. At usualGarbage, a repack frees twice that ratio for each
 // byte. The pace rises gradually, so that writes do not slow down all at once. A large deletion is left to the passes.
 func (u usage) copiesPerWrite() float64 {
 	urgency := min(u.garbage/u.scale, overdueFrom) / usualGarbage
@@ -118,8 +118,8 @@ func (r *Reclaimer) Follow(m *pebble.Metrics) {
 	r.Rewrites.overdue.Store(large && u.garbage > overdueFrom*u.scale)
 }
 
-// Debt returns the bytes of garbage for which writes should slow down. Only what was flushed while sweeps have run without a
-// break counts, so garbage that cannot be swept slows nobody.
+// Debt returns the bytes of garbage for which writes should slow down. Only what was flushed while repacks have run without a
+// break counts, so garbage that cannot be repacked slows nobody.
 func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
 	u, began := r.usageOf(m), r.repacker.began.Load()
 	excess := u.garbage - overdueFrom*u.scale
@@ -129,7 +129,7 @@ func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
 	return min(u.flushed-began, uint64(excess/u.expansion))
 }
 
-// Repack sweeps one stripe if the recent writes call for it, and reports whether it has done so. Only the goroutine that calls Poll
+// Repack repacks one stripe if the recent writes call for it, and reports whether it has done so. Only the goroutine that calls Poll
 // may call it.
 func (r *Reclaimer) Repack(ctx context.Context) bool {
 	s, m := &r.repacker, r.DB.Metrics()
@@ -155,7 +155,7 @@ func (r *Reclaimer) maySort(ctx context.Context) bool {
 		r.Status().Step != ReclaimWaiting
 }
 
-// repackBest finishes an interrupted sweep or else sweeps the stripe that gains most, and reports whether it has done so.
+// repackBest finishes an interrupted repack or else repacks the stripe that gains most, and reports whether it has done so.
 func (r *Reclaimer) repackBest(ctx context.Context, u usage) bool {
 	s := &r.repacker
 	if !r.maySort(ctx) {
@@ -184,7 +184,7 @@ func (r *Reclaimer) repackBest(ctx context.Context, u usage) bool {
 	return true
 }
 
-// repackLeft sorts sweeper.left in steps, and reports whether it has reached the end. Each step subtracts its share of the live
+// repackLeft sorts repacker.left in steps, and reports whether it has reached the end. Each step subtracts its share of the live
 // values from the credit and from the stripe, whose own bytes are thus only the garbage in the end.
 func (r *Reclaimer) repackLeft(ctx context.Context, inv *lsm.Inventory) bool {
 	s := &r.repacker
@@ -260,12 +260,12 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	return err
 }
 
-// stripe has what a sweep would copy and delete, in uncompressed bytes of values.
+// stripe has what a repack would copy and delete, in uncompressed bytes of values.
 type stripe struct {
 	lsm.Range
 	live float64
 	own  float64 // the blob files to which no other stripe refers
-	rest float64 // the tables themselves, which a sweep copies too
+	rest float64 // the tables themselves, which a repack copies too
 }
 
 func (s stripe) gain() float64 { return (s.own - s.live) / max(s.live+s.rest, 1) }

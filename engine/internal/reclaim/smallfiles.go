@@ -86,7 +86,7 @@ func (r *Reclaimer) mergeNewFiles(ctx context.Context) {
 	}
 }
 
-// mergeFiles sorts the crowded regions, and reports whether it has sorted any. If sweeps is set, they get their turns in between.
+// mergeFiles sorts the crowded regions, and reports whether it has sorted any. If repacks is set, they get their turns in between.
 func (r *Reclaimer) mergeFiles(ctx context.Context, repacks bool) (merged bool) {
 	if !r.maySort(ctx) {
 		r.loop.files = 0 // the next tick tries again

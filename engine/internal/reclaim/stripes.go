@@ -20,7 +20,7 @@ import (
 
 // This file chooses the edges of the stripes, keeps them across restarts, and decides when new files end at them.
 //
-// Cutting multiplies the number of blob files. Sweeps merge them again, so a store that is being overwritten is cut at any size. A
+// Cutting multiplies the number of blob files. Repacks merge them again, so a store that is being overwritten is cut at any size. A
 // store that only grows would keep all those files, so it is cut only while they can stay open.
 //
 // The STRIPES file is only a hint, because any edges are correct. A store without it chooses new edges.
@@ -120,7 +120,7 @@ func (s *repacker) decode(b []byte) error {
 	return nil
 }
 
-// CutAtStripes makes flushes and compactions end their files at the edges of the stripes, and of a sweep's step.
+// CutAtStripes makes flushes and compactions end their files at the edges of the stripes, and of a repack's step.
 func (r *Reclaimer) CutAtStripes(po *pebble.Options) {
 	usual := po.Experimental.SpanPolicyFunc
 	po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {

@@ -38,7 +38,7 @@ func TestARowThatWasLookedUpBeforeAChangeDoesNotComeIn(t *testing.T) {
 		}
 		before := tickets("before", true)
 		c.Begin(&ch)
-		c.Put(before, key, layout.ValueHeader{}, []byte("old")) // while it is under way
+		c.Put(before, key, layout.ValueHeader{}, []byte("old")) // while it is in flight
 		during := tickets("during", false)
 		c.End(&ch)
 		c.Put(before, key, layout.ValueHeader{}, []byte("old"))
@@ -96,7 +96,7 @@ func TestTwoChangesOfOneRowKeepTheGateClosedUntilBothAreVisible(t *testing.T) {
 	c.Begin(&ch)
 	c.End(&ch)
 	if _, ticket := c.Get(key); ticket.open {
-		t.Fatal("open while a change is under way")
+		t.Fatal("open while a change is in progress")
 	}
 	c.End(&ch)
 	if _, ticket := c.Get(key); !ticket.open {

@@ -70,7 +70,7 @@ type job struct {
 
 	// Guarded by the lock of Jobs.
 	limit   int      // the lowest depth limit that the job may have been given
-	forced  bool     // that limit was meant for a sweep
+	forced  bool     // that limit was meant for a repack
 	files   []string // the paths of its output; empty while it is starting
 	refusal error    // fails its writes
 
@@ -132,7 +132,7 @@ func (s *Jobs) Ended(id int, err error) {
 	}
 }
 
-// Govern gives sweeps their depth limit, and lifts the limit while values do not fit. It must be the last to change the policy.
+// Govern gives repacks their depth limit, and lifts the limit while values do not fit. It must be the last to change the policy.
 func (s *Jobs) Govern(po *pebble.Options) {
 	wanted := po.Experimental.ValueSeparationPolicy
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
@@ -197,7 +197,7 @@ func (s *Jobs) reserveValues(j *job) error {
 	switch {
 	case j.limit == noLimit:
 		return nil
-	case j.forced && !j.repacks: // it has started together with a sweep
+	case j.forced && !j.repacks: // it has started together with a repack
 		s.pause() // or the two would start together again
 		return pebble.ErrCancelledCompaction
 	case j.forced:

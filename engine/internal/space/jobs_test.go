@@ -72,13 +72,13 @@ func TestOfTwoCompactionsThatStartTogetherOnlyTheRepackCopies(t *testing.T) {
 		s.FileCreated(repackID, "2.sst")
 		s.FileCreated(1, "1.sst")
 		if after := s.depthLimit(usualLimit); during != repackLimit || after != usualLimit {
-			t.Errorf("the limit is %d while the sweep starts, and then %d", during, after)
+			t.Errorf("the limit is %d while the repack starts, and then %d", during, after)
 		}
 		if err := s.Charge("1.sst", 1); !errors.Is(err, pebble.ErrCancelledCompaction) {
 			t.Errorf("the other compaction: %v", err)
 		}
 		if err := s.Charge("2.sst", 1); err != nil || s.Account.Reserved() != 1<<20-1 {
-			t.Errorf("the sweep has reserved %d bytes: %v", s.Account.Reserved(), err)
+			t.Errorf("the repack has reserved %d bytes: %v", s.Account.Reserved(), err)
 		}
 		if err := s.Charge("2.sst", 1<<30); !errors.Is(err, syscall.ENOSPC) {
 			t.Errorf("a write below the floor: %v", err)

@@ -11,7 +11,7 @@ const (
 	burstGap = 100 * time.Millisecond
 	// longestPause bounds one pause, because somebody may begin to wait for a flush during it.
 	longestPause = 50 * time.Millisecond
-	// A burst writes at least keepUp times as fast as the commits do: a byte is flushed once, and swept about one and a half times.
+	// A burst writes at least keepUp times as fast as the commits do: a byte is flushed once, and repacked about one and a half times.
 	keepUp = 3
 )
 

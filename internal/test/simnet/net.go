@@ -31,7 +31,7 @@ type Faults struct {
 	Drop      float64 // probability in [0, 1] that a message is lost
 	Duplicate float64 // probability that it arrives twice; the second copy draws its own delay
 	// Reorder is the probability that a message ignores the order of its link. Without it a link delivers what it
-	// carries in the order of Send, separately for bulk (appends and their answers) and control.
+	// carries in the order of Send, separately for bulk (appends and their responses) and control.
 	Reorder float64
 	// MinDelay and MaxDelay bound the time a message takes; both 0 delivers at the same instant.
 	MinDelay, MaxDelay time.Duration
@@ -190,7 +190,7 @@ func (n *Net) SetTrace(f func(Event)) {
 	n.mu.trace = f
 }
 
-// Pending returns how many deliveries are under way.
+// Pending returns how many deliveries are in flight.
 func (n *Net) Pending() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -454,7 +454,7 @@ func (s *linkState) delay(f Faults) time.Duration {
 	return d
 }
 
-// event is one delivery under way: of a message (frame), of a liveness body (live), or of a report of unreachability.
+// event is one delivery in flight: of a message (frame), of a liveness body (live), or of a report of unreachability.
 type event struct {
 	at          time.Duration
 	link        link

@@ -185,7 +185,7 @@ func TestCrashedNodeIsSilentUntilItsRestart(t *testing.T) {
 	na, nb := net.Node(1, &a), net.Node(2, &b)
 	na.Send(2, []raftwire.RaftMessage{app(1, 1)})
 	nb2 := net.Node(2, &b2)
-	nb.Send(1, []raftwire.RaftMessage{app(1, 2)}) // from its previous life
+	nb.Send(1, []raftwire.RaftMessage{app(1, 2)}) // from its previous incarnation
 	nb2.Send(1, []raftwire.RaftMessage{app(1, 3)})
 	net.Advance(time.Minute)
 	if len(b.got)+len(b2.got) != 0 || !slices.Equal(a.indexes(), []uint64{3}) {
@@ -267,7 +267,7 @@ func TestLivenessBodiesTravelLikeMessages(t *testing.T) {
 	na.SendLiveness(2, word)
 	na.SendLiveness(2, make([]byte, transport.MaxLiveness+1))
 	if n := net.Advance(time.Second - 1); n != 0 || net.Pending() != 2 {
-		t.Errorf("%d early, %d under way", n, net.Pending())
+		t.Errorf("%d early, %d in flight", n, net.Pending())
 	}
 	if net.Advance(1); len(b.live) != 4 {
 		t.Errorf("got %q", b.live)

@@ -88,7 +88,7 @@ func (x *Index) Bytes() int {
 }
 
 // Count returns the number of keys that a range with an end has at a committed revision. As after any read, the caller must check that
-// the sweep has not passed that revision.
+// the purge has not passed that revision.
 func (x *Index) Count(ctx context.Context, from Source, keys rows.KeyRange, rev int64) (int64, error) {
 	bound := func(b []byte) string { return string(b[:min(len(b), len(afterAllKeys))]) }
 	whole := span{bound(keys.Key), bound(keys.End)}
@@ -374,6 +374,6 @@ func (x *Index) readDeltas(ctx context.Context, from Source, start, end, most in
 			deltas, size = append(deltas, delta{string(c.Key), c.At.Rev, by}), size+len(c.Key)+itemBytes
 		}
 	}
-	h, err := from.Head(ctx) // the sweep could have taken just the end of a revision
+	h, err := from.Head(ctx) // the purge could have taken just the end of a revision
 	return deltas, err == nil && last.Rev == end && h.Compacted <= start, err
 }

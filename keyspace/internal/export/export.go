@@ -31,7 +31,7 @@ import (
 // therefore scans the current rows once, and sorts the keys without their values. If they do not fit in memory, it uses a
 // temporary file.
 //
-// Like any reader, an export holds no snapshot. It checks at its end that the sweep has deleted nothing that it needed.
+// Like any reader, an export holds no snapshot. It checks at its end that the purge has deleted nothing that it needed.
 
 const (
 	// maxExports and maxExportsOfKeyspace bound the snapshots and hashes that a node computes at the same time.
@@ -216,7 +216,7 @@ func (x *export) withValues(entries iter.Seq2[*rows.Entry, error]) iter.Seq2[sna
 }
 
 // confirm returns the outcome of a read of the keys at a revision, and of the changes from a revision on. That is errOvertaken if the
-// sweep may have deleted some of them, and otherwise the error of the read.
+// purge may have deleted some of them, and otherwise the error of the read.
 func (x *export) confirm(rev, from int64, readErr error) error {
 	if readErr != nil && !errors.Is(readErr, rows.ErrVersionMissing) {
 		return readErr

@@ -62,11 +62,11 @@ type Reader struct {
 // New returns a reader.
 func New(cfg Config) *Reader { return &Reader{cfg: cfg, readWanted: make(chan struct{}, 1)} }
 
-// read runs f on a view of the present, and again if the sweep has overtaken it. A request for a revision that is swept in the
+// read runs f on a view of the present, and again if the purge has overtaken it. A request for a revision that is purged in the
 // meantime then fails as compacted. The memory of the result stays in the reservation. If f reads just the present value
 // of one key, the caller should name that key, and otherwise nil.
 //
-// Near the quota, the sweep could overtake every attempt. So each further attempt holds the history.
+// Near the quota, the purge could overtake every attempt. So each further attempt holds the history.
 func read[T any](ctx context.Context, k *Reader, key []byte, memory *budget.Reservation, f func(*RevisionView) (T, error)) (result T, err error) {
 	memory.Owner = budget.OwnerOf(ctx)
 	release := func() {}

@@ -17,9 +17,9 @@ import (
 	"github.com/shardd/shardd/keyspace/spool"
 )
 
-// A response that is too large for memory is *spilled*: the node that the client has called encodes it into a temporary file, a part
+// A response that is too large for memory is *spooled*: the node that the client has called encodes it into a temporary file, a part
 // at a time, and the port sends it from there. The file is complete before the first byte is sent, so a slow client holds no
-// revision against the sweep, and any failure is an ordinary error.
+// revision against the purge, and any failure is an ordinary error.
 //
 // A transaction takes two steps:
 //
@@ -45,7 +45,7 @@ func (o *Output) Release() {
 	}
 }
 
-// The numbers of the fields of etcd's messages whose values are spilled messages.
+// The numbers of the fields of etcd's messages whose values are spooled messages.
 const (
 	fieldResponses protowire.Number = 3 // of TxnResponse
 
@@ -77,7 +77,7 @@ func readAnySize[R proto.Message](ctx context.Context, k *Reader, key []byte, ou
 	return resp, memoryErr
 }
 
-// spool sets out.Spilled to the message that build makes from a view of the present.
+// spool sets out.Spooled to the message that build makes from a view of the present.
 func (k *Reader) spool(ctx context.Context, out *Output, build func(*spooler) (*spool.Message, error)) error {
 	_, err := read(ctx, k, nil, &out.Memory, func(v *RevisionView) (*spool.Message, error) {
 		out.Release() // an earlier attempt may have left a file
@@ -138,7 +138,7 @@ func (k *Reader) fill(ctx context.Context, t *etcdpb.TxnRequest, outline *etcdpb
 	})
 }
 
-// EstimateFill estimates the disk space that a transaction and its spilled response take. It reads no values. It errs on the high
+// EstimateFill estimates the disk space that a transaction and its spooled response take. It reads no values. It errs on the high
 // side, because it ignores limits and filters, and takes the larger branch.
 func (k *Reader) EstimateFill(ctx context.Context, h *rows.Head, t *etcdpb.TxnRequest) (most uint64, err error) {
 	v := &RevisionView{from: &k.cfg.Keys, k: k, head: h}

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/keyspace/rows"
 )
 
-// Keys is where a View finds the keys of a keyspace.
+// Keys is where a RevisionView finds the keys of a keyspace.
 type Keys struct {
 	Rows     rows.Tables
 	Versions *versions.Reader
@@ -53,8 +53,8 @@ type RevisionView struct {
 	group  Group       // nil for a reader
 	known  *rows.Entry // a current row that was read after the head, possibly with its value; nil if there is none
 	memory *budget.Reservation
-	// oldest is the oldest revision at which the view has relied on the absence of a row, or 0. The sweep may have deleted that
-	// row, so the result holds only if the sweep has not passed this revision by the end of the read.
+	// oldest is the oldest revision at which the view has relied on the absence of a row, or 0. The purge may have deleted that
+	// row, so the result holds only if the purge has not passed this revision by the end of the read.
 	oldest int64
 }
 
@@ -152,7 +152,7 @@ func (v *RevisionView) One(ctx context.Context, key []byte, rev int64) (e rows.E
 	}
 	stored := min(rev, v.head.Revision)
 	if err == nil && e.At.Rev > stored {
-		v.reliesOn(stored) // the shards may be swept in any order, so an older version may outlast the wanted one
+		v.reliesOn(stored) // the shards may be purged in any order, so an older version may outlast the wanted one
 		e, err = v.from.Versions.Seek(ctx, key, stored)
 	}
 	if !e.Live() {

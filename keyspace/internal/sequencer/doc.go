@@ -1,4 +1,4 @@
-// Package sequencer orders the writes of a keyspace, times its leases and sweeps its history. It serves no reads and opens no connection.
+// Package sequencer orders the writes of a keyspace, times its leases and purges its history. It serves no reads and opens no connection.
 //
 // The node that leads the shard of the head runs the sequencer. One goroutine takes the waiting requests, evaluates them in order as a
 // group, and commits the group together with a new head:
@@ -16,8 +16,8 @@
 // head that it has last proposed (K1). Of two sequencers, one thus fails, and its requests are sent again. A response without a batch waits
 // for a read of the head that confirms the term (K2, K3). Nothing that a sequencer has cached outlives its term.
 //
-// All writes wait while the sequencer does. It therefore never spills a response, hashes a password or takes turns with the scans of
-// clients. A request that needs a shard without a quorum is parked. Renewals of short leases bypass the queue altogether.
+// All writes wait while the sequencer does. It therefore never spools a response, hashes a password or takes turns with the scans of
+// clients. A request that needs a shard without a quorum is set aside. Renewals of short leases bypass the queue altogether.
 //
 //	host.go       the terms of one keyspace on one node
 //	queue.go      requests, their queue, and parking

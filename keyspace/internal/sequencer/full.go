@@ -115,7 +115,7 @@ func (g *group) retryRelief(err error, served []*Request) (finished []*Request) 
 			again = append(again, r)
 		}
 	}
-	if !grew { // not even tombstones fit, so the sweep needs groups without expiries
+	if !grew { // not even tombstones fit, so the purge needs groups without expiries
 		s.expiryAfter = s.now() + expiryRetry
 		return served
 	}

@@ -26,7 +26,7 @@ import (
 const (
 	// groupBytes is the size at which a group takes no more requests.
 	groupBytes = rows.FullBatchBytes
-	// batchBytes bounds the rows of the changes in one batch. The rest of the batch is for the head and the sweep.
+	// batchBytes bounds the rows of the changes in one batch. The rest of the batch is for the head and the purge.
 	batchBytes = base.MaxBatchSize - purgeBytes - 64<<10
 	// changeOverhead bounds the size of the five steps of a change, without the prefix, the key and the value.
 	changeOverhead = 384

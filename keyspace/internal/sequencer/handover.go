@@ -16,7 +16,7 @@ import (
 //
 //	Begin:   The sequencer gives out full TTLs, and serves requests without waiting for its predecessor.
 //	Ask:     It asks the node that the head named, which may be its own, about the term that the head named.
-//	Answer:  That node responds only after the term has ended, so the response reflects every renewal that it has acknowledged.
+//	Respond:  That node responds only after the term has ended, so the response reflects every renewal that it has acknowledged.
 //	Inherit: The sequencer shortens the leases that it has not renewed itself.
 //
 // Nothing is stored. If the predecessor has crashed or does not respond, all silences begin again at 0.

@@ -11,34 +11,34 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// A compaction only sets a number in the head. The sweep then follows the change rows with two cursors, and deletes rows in the
+// A compaction only sets a number in the head. The purge then follows the change rows with two cursors, and deletes rows in the
 // batches of ordinary groups:
 //
 //	pruned  passes the changes up to the compacted revision, and deletes the versions that they replaced
-//	swept   passes the changes below the compacted revision, and deletes the change rows and the tombstones
+//	purged  passes the changes below the compacted revision, and deletes the change rows and the tombstones
 //
 // The changes of the compacted revision itself stay, so that a watch can begin there.
 
 const (
-	// purgeBytes bounds what the sweep adds to a batch.
+	// purgeBytes bounds what the purge adds to a batch.
 	purgeBytes = 256 << 10
-	// purgeAhead is how many change rows the sweep reads at once.
+	// purgeAhead is how many change rows the purge reads at once.
 	purgeAhead = 1024
 	// purgePause is the pause between the batches of a sequencer that has no requests. It leaves most of the node to others.
 	purgePause = 10 * time.Millisecond
 )
 
-// purger is the state of the sweep in a sequencer. Times are on the boot clock.
+// purger is the state of the purge in a sequencer. Times are on the boot clock.
 type purger struct {
 	ahead     []*rows.Change // the next change rows, from cursor() on
 	nextBatch time.Duration
 }
 
-// purgeResult is what the sweep has done in a group.
+// purgeResult is what the purge has done in a group.
 type purgeResult struct {
-	changes int      // of sweeper.ahead
+	changes int      // of purger.ahead
 	keys    []string // whose current rows it has deleted
-	ended   bool     // nothing is left to sweep
+	ended   bool     // nothing is left to purge
 }
 
 func (g *group) compact(rev int64) error {
@@ -52,7 +52,7 @@ func (g *group) compact(rev int64) error {
 	return nil
 }
 
-// nextPurge returns when the sweep needs a group of its own.
+// nextPurge returns when the purge needs a group of its own.
 func (s *sequencer) nextPurge() time.Duration {
 	if _, ok := s.head.Cursor(); ok {
 		return s.purger.nextBatch
@@ -127,7 +127,7 @@ func (g *group) purge(ctx context.Context, b *rows.Batch) error {
 	return nil
 }
 
-// reserveForPurge takes memory in the tail for the deletions of a change, which have its keys but not its value. The sweep uses the spare
+// reserveForPurge takes memory in the tail for the deletions of a change, which have its keys but not its value. The purge uses the spare
 // memory only to keep up with its group. Otherwise it would take all of that before the indexer has noticed a stalled shard.
 func (g *group) reserveForPurge(c *rows.Change) bool {
 	as := tail.Growth
@@ -137,8 +137,8 @@ func (g *group) reserveForPurge(c *rows.Change) bool {
 	return g.s.log.account.Reserve(as, int64(g.sizeOf(c)-len(c.Value)))
 }
 
-// purgesPastLog reports whether the sweep deletes rows in their shards although there is a log. It does so while a full disk stops the
-// indexer, which may need the very space that the sweep frees.
+// purgesPastLog reports whether the purge deletes rows in their shards although there is a log. It does so while a full disk stops the
+// indexer, which may need the very space that the purge frees.
 func (s *sequencer) purgesPastLog() bool {
 	return errors.Is(s.log.failure, router.ErrDiskFull) && len(s.flights) == 0
 }
@@ -185,7 +185,7 @@ func (g *group) purgeChange(b *rows.Batch, c *rows.Change, compacted int64) {
 	h.Purged = c.At.Next()
 }
 
-// advance drops what a proposed group has swept.
+// advance drops what a proposed group has purged.
 func (w *purger) advance(g *group) {
 	for _, key := range g.purged.keys {
 		g.s.cacheCurrent(key, rows.Meta{})

@@ -150,7 +150,7 @@ func (s *sequencer) setAside(r *Request) {
 	p.bytes += r.Memory.Size()
 }
 
-// requeueStalled puts the parked requests back into the queue once a stall has ended, or one of them has to fail.
+// requeueStalled puts the requests that were set aside back into the queue once a stall has ended, or one of them has to fail.
 func (s *sequencer) requeueStalled() {
 	p := &s.aside
 	if len(p.requests) > 0 && (p.retry.Swap(false) || s.now() >= p.until) {

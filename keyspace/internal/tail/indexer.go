@@ -24,7 +24,7 @@ import (
 // After a crash between the two, the next owner writes the same rows again.
 //
 // INVARIANT(K11): once the checkpoint has passed a write, no copy of that write can still arrive. A new owner, or one that has not
-// learned the outcome of a batch, first stores a higher token. Its own write of the row then raises the fence of the row's shard.
+// learned the outcome of a batch, first stores a higher token. Its own write of the row then raises the fencing token of the row's shard.
 
 const (
 	// A round begins roundDelay after the oldest write, or once the tail has shardBytes for each shard, but at least roundBytes. Small rounds

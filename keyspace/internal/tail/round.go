@@ -57,7 +57,7 @@ func newRound(r rows.Tables, t *Tail, buffers *sync.Pool) *round {
 	}
 }
 
-// attempt sends what is left. The stored checkpoint must have the round's fence. survey is the context for empty batches.
+// attempt sends what is left. The stored checkpoint must have the round's fencing token. survey is the context for empty batches.
 func (r *round) attempt(ctx, survey context.Context) {
 	parts, fencingToken := r.left, r.fencingToken
 	r.left, r.err = nil, nil
@@ -91,7 +91,7 @@ func (r *round) attempt(ctx, survey context.Context) {
 	r.attempts++
 }
 
-// leave keeps a part for the next attempt, which needs at least the given fence.
+// leave keeps a part for the next attempt, which needs at least the given fencing token.
 func (r *round) leave(p part, why error, fencingToken uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -44,7 +44,7 @@ func (s *shards) admit(r *rows.Replica, mode router.ReadMode) bool {
 		least = min(least, p.Value)
 		most = max(most, p.Value)
 	}
-	if s.serializable != nil { // the local head may not know of a later sweep (K9)
+	if s.serializable != nil { // the local head may not know of a later purge (K9)
 		r.RemovedBy = least
 	}
 	return least != 0 && r.Timestamp >= most

@@ -1,5 +1,5 @@
 // Package versions reads the keys of a keyspace as they were at a revision, and caches their values. It never reads the head, so the
-// caller must check afterwards that the sweep has not deleted what it has asked for.
+// caller must check afterwards that the purge has not deleted what it has asked for.
 package versions
 
 import (
@@ -101,7 +101,7 @@ const (
 )
 
 // LoadValues sets the meta and the value of entries that have a key and a position. The entries must belong to the caller. It
-// fails with rows.ErrVersionMissing if the sweep has deleted one of the versions.
+// fails with rows.ErrVersionMissing if the purge has deleted one of the versions.
 //
 // It caches only a few values. The pages of an export or of a long list would displace the versions that are read often.
 func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
@@ -334,7 +334,7 @@ func (r *Reader) Existed(ctx context.Context, e *rows.Entry, rev int64) (exists 
 		return e.Live(), nil
 	case e.Create <= rev:
 		return true, nil
-	case e.First && rows.ReplicaOf(ctx) == nil: // a local head may not know of the sweep that has taken the earlier versions
+	case e.First && rows.ReplicaOf(ctx) == nil: // a local head may not know of the purge that has taken the earlier versions
 		return false, nil
 	}
 	*e, err = r.Seek(ctx, e.Key, rev)

@@ -12,10 +12,10 @@ import (
 
 // A watcher is behind if the feed has forgotten its next revision. Such watchers share the reading of the change rows:
 //
-//	Park     The stream puts the watcher into the feed's queue, and goes on with its other watchers.
-//	Search   One goroutine takes a page of change rows, and looks in it for all parked watchers whose position it covers. Those without
-//	         events in the page move to its end, and stay parked. The others return to their streams.
-//	Deliver  The stream builds one response from the cached pages. If the watcher is still behind, the stream parks it again.
+//	Suspend  The stream puts the watcher into the feed's queue, and goes on with its other watchers.
+//	Search   One goroutine takes a page of change rows, and looks in it for all suspended watchers whose position it covers. Those without
+//	         events in the page move to its end, and stay suspended. The others return to their streams.
+//	Deliver  The stream builds one response from the cached pages. If the watcher is still behind, the stream suspends it again.
 //
 // The search never waits for a stream, and a watcher holds no page while it waits for its client. A slow client thus only falls behind
 // the others. If its page has left the cache by the time it is ready, its stream reads that page again.
@@ -32,7 +32,7 @@ func (w *watcher) position() rows.Position {
 	return rows.Position{Rev: w.next}
 }
 
-// suspendLocked parks a watcher that is due if it needs the search, and reports whether it has done so. A stream with low priority
+// suspendLocked suspends a watcher that is due if it needs the search, and reports whether it has done so. A stream with low priority
 // reads the pages itself, because the search has normal priority.
 func (f *Feed) suspendLocked(w *watcher) bool {
 	if w.next >= f.first || w.returned {
@@ -56,7 +56,7 @@ func (f *Feed) unsuspendLocked(w *watcher) {
 	}
 }
 
-// search serves the parked watchers until there are none.
+// search serves the suspended watchers until there are none.
 func (f *Feed) search() {
 	for furthest := true; ; furthest = !furthest {
 		at, to, ok := f.nextSearch(furthest)
@@ -68,7 +68,7 @@ func (f *Feed) search() {
 	}
 }
 
-// nextSearch returns the position of the parked watcher that is furthest behind or has waited longest, and the feed's revision.
+// nextSearch returns the position of the suspended watcher that is furthest behind or has waited longest, and the feed's revision.
 func (f *Feed) nextSearch(furthest bool) (at rows.Position, to int64, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -85,7 +85,7 @@ func (f *Feed) nextSearch(furthest bool) (at rows.Position, to int64, ok bool) {
 	return at, f.revision, true
 }
 
-// searchPage moves the parked watchers through the page that covers a position. p is nil if that page could not be read.
+// searchPage moves the suspended watchers through the page that covers a position. p is nil if that page could not be read.
 func (f *Feed) searchPage(at rows.Position, p *page) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -109,7 +109,7 @@ func (f *Feed) searchPage(at rows.Position, p *page) {
 	}
 }
 
-// returnLocked hands a parked watcher back to its stream.
+// returnLocked hands a suspended watcher back to its stream.
 func (f *Feed) returnLocked(w *watcher) {
 	f.unsuspendLocked(w)
 	w.returned = true
@@ -127,7 +127,7 @@ func (f *Feed) readChanges(ctx context.Context, w *watcher, to int64, memory *bu
 	if err == nil {
 		err = f.cfg.Versions.LoadShared(ctx, entriesOf(changes))
 	}
-	// Pages stay true, so the sweep can only make a read fail. A compaction must still cancel a watcher that is behind it, but the
+	// Pages stay true, so the purge can only make a read fail. A compaction must still cancel a watcher that is behind it, but the
 	// creation has just checked that for the first response.
 	if err != nil || w.next != w.start {
 		err = f.checkNotPurged(ctx, w.next, err)
@@ -184,7 +184,7 @@ type errCompacted struct{ compacted int64 }
 
 func (errCompacted) Error() string { return etcdpb.Text(etcdpb.ErrCompacted) }
 
-// checkNotPurged returns errCompacted if the sweep may have deleted rows during a read of the changes from a revision on. Otherwise it
+// checkNotPurged returns errCompacted if the purge may have deleted rows during a read of the changes from a revision on. Otherwise it
 // returns the error of that read.
 func (f *Feed) checkNotPurged(ctx context.Context, from int64, readErr error) error {
 	if readErr != nil && !rows.IsDamage(readErr) {

@@ -63,7 +63,7 @@ type watcher struct {
 	due   bool
 	index int // in the feed's list
 
-	// The feed's lock guards these fields too. A parked watcher is due, but its stream leaves it alone.
+	// The feed's lock guards these fields too. A suspended watcher is due, but its stream leaves it alone.
 	suspended *list.Element // in Feed.parked; nil unless the watcher waits for the search
 	returned  bool          // the search has handed it back, so its stream serves it even if it is behind
 	searched  rows.Position // it wants no change from the start of this revision up to here
@@ -412,7 +412,7 @@ func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservat
 	return events, through, err
 }
 
-// versionBefore returns the version of a key before the revision of a change. It is not live if that may have been swept (K4).
+// versionBefore returns the version of a key before the revision of a change. It is not live if that may have been purged (K4).
 func (s *watchStream) versionBefore(c *rows.Change) (rows.Entry, error) {
 	e, err := s.feed.cfg.Versions.Seek(s.ctx, c.Key, c.At.Rev-1)
 	if err != nil || !e.Live() {

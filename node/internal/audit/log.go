@@ -137,7 +137,7 @@ func (l *Log) Close(last Event) {
 }
 
 // Trouble returns why the last line could not be written, nil if it was. It also has the log try again, so that the next
-// answer is right though nothing has happened in between.
+// response is right though nothing has happened in between.
 func (l *Log) Trouble() error {
 	if l == nil {
 		return nil
@@ -207,7 +207,7 @@ func (l *Log) put(line []byte) error {
 // parts is how many files the record is kept in: the present one, and older ones with the ends .1 (the youngest) to .9.
 const parts = 10
 
-// file is a file that begins anew when it is full. It opens and reopens its path by itself, so that the file may be moved
+// file is a file that begins from scratch when it is full. It opens and reopens its path by itself, so that the file may be moved
 // away or removed while it is written.
 type file struct {
 	path string
@@ -237,7 +237,7 @@ func (w *file) Write(line []byte) (int, error) {
 }
 
 // open makes sure that the file at the path is the open one, and returns its size: 0 for what is no regular file, which
-// never begins anew.
+// never begins from scratch.
 func (w *file) open() (int64, error) {
 	at, err := os.Stat(w.path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -65,7 +65,7 @@ func TestTheSearchForALeaderEndsWithItsContext(t *testing.T) {
 	}
 }
 
-// breaker takes calls and ends the connection without an answer, or refuses them.
+// breaker takes calls and ends the connection without a response, or refuses them.
 type breaker struct {
 	pb.UnimplementedAdminServiceServer
 	taken  atomic.Int64

@@ -45,7 +45,7 @@ import (
 //	print nodes | shards (in the log) | needs | wrong
 //
 // What an expect or a settle asks for must be so, whatever the golden text says. After a change of the planner that alters
-// which kinds of operators a step needs, "go test ./placement/internal/sim -run TestScripts -rewrite" writes that text anew.
+// which kinds of operators a step needs, "go test ./placement/internal/sim -run TestScripts -rewrite" writes that text again.
 func TestScripts(t *testing.T) {
 	datadriven.Walk(t, filepath.Join("testdata"), func(t *testing.T, path string) {
 		s := &script{}

@@ -3,7 +3,7 @@
 // and one seed determines every random choice. As in a real cluster, the planner learns the state only from reports.
 // To predict the effect of a change on a real cluster, use plan.Simulate, which is faster.
 //
-//	commands, load, growth -> truth: stores and shards --reports--> plan.View
+//	commands, load, growth -> truth: stores and shards --reports--> plan.ClusterView
 //	                            ^                                     |
 //	                            |  step by step                       v
 //	                          running operators  <----------- plan.Planner.Round
@@ -138,7 +138,7 @@ func (c *Cluster) Now() time.Duration { return c.now }
 // Stats returns what was done since the start, or since ResetStats.
 func (c *Cluster) Stats() Stats { return c.stats }
 
-// ResetStats begins counting anew.
+// ResetStats begins counting from zero.
 func (c *Cluster) ResetStats() { c.stats = newStats() }
 
 // Faults returns the violations of what must always hold, the oldest first.

@@ -12,13 +12,13 @@ const (
 type coordinator struct {
 	*process
 	batch           *request
-	id              attemptID // of the last try
+	id              attemptID // of the last attempt
 	recoveryTimeout int
-	ordered         bool // a try has met a lock
-	unsure          bool // a Seal has said "not prepared", which it also says of a try that is long over
+	ordered         bool // an attempt has met a lock
+	unsure          bool // a Seal has said "not prepared", which it also says of an attempt that is long over
 }
 
-// outcome is what a try has come to. Of the outcomes of its parts the highest counts.
+// outcome is what an attempt has come to. Of the outcomes of its participants the highest counts.
 type outcome int
 
 const (
@@ -28,15 +28,15 @@ const (
 	attemptSealed
 	attemptFailed
 	attemptConflict
-	attemptAnswered // by the head, for the session
+	attemptAnswered // by the primary, for the session
 	attemptUndecided
 )
 
 type attempt struct {
 	id       attemptID
-	spans    []keySet // of all parts
-	locked   []keySet // spans of the parts that may be prepared
-	unknown  []int    // parts whose Prepare has no answer
+	spans    []keySet // of all participants
+	locked   []keySet // spans of the participants that may be prepared
+	unknown  []int    // participants whose Prepare has no response
 	version  int
 	outcome  outcome
 	response response
@@ -76,7 +76,7 @@ func (c *coordinator) run() {
 	c.release(a)
 }
 
-// attempts returns the last try.
+// attempts returns the last attempt.
 func (c *coordinator) attempts() *attempt {
 	a := c.attempt()
 	for a.outcome > attemptCommitted && a.outcome < attemptFailed && !c.timedOut() &&
@@ -91,7 +91,7 @@ func (c *coordinator) attempts() *attempt {
 	return a
 }
 
-// response returns what the client is told after the last try.
+// response returns what the client is told after the last attempt.
 func (c *coordinator) response(at *attempt) response {
 	w, b := c.w, c.batch
 	if at.outcome == attemptConflict && b.session.sequence != 0 {
@@ -128,7 +128,7 @@ func (c *coordinator) release(a *attempt) {
 	}
 }
 
-// abortUnknown ends the parts whose Prepare the aborting Resolve may have overtaken.
+// abortUnknown ends the participants whose Prepare the aborting Resolve may have overtaken.
 func (c *coordinator) abortUnknown(a *attempt) {
 	for _, n := range a.unknown {
 		if c.do(sealOp(a.id, a.spans, n))[0].status == ok {
@@ -175,7 +175,7 @@ func (c *coordinator) attempt() *attempt {
 	return a
 }
 
-// divide returns the spans of the parts, by the routes that the node has.
+// divide returns the spans of the participants, by the routes that the node has.
 func (c *coordinator) divide() (spans []keySet) {
 	for rest := c.batch.steps.keys(); rest != 0; {
 		keys := rest & c.node.locate(c.w, rest.first()).keys
@@ -184,14 +184,14 @@ func (c *coordinator) divide() (spans []keySet) {
 	return spans
 }
 
-// torn returns the index of a range condition that no part can check, or -1.
+// torn returns the index of a range condition that no participant can check, or -1.
 func (c *coordinator) torn(spans []keySet) int {
 	return slices.IndexFunc(c.batch.steps, func(s step) bool {
 		return s.kind == checkRange && !slices.ContainsFunc(spans, func(keys keySet) bool { return keys.covers(s.keys) })
 	})
 }
 
-// prepare sends the parts all at once, or one by one.
+// prepare sends the participants all at once, or one by one.
 func (c *coordinator) prepare(at *attempt, spans []keySet) {
 	b, ops, facts := c.batch, make([]op, len(spans)), &attemptFacts{timestamps: make([]int, len(spans))}
 	for i, keys := range spans {
@@ -223,7 +223,7 @@ func (c *coordinator) prepare(at *attempt, spans []keySet) {
 	}
 }
 
-// take notes the answer to a Prepare.
+// take notes the response to a Prepare.
 func (c *coordinator) take(at *attempt, number int, keys keySet, a response) {
 	switch {
 	case a.recorded, a.status == expired:
@@ -250,7 +250,7 @@ func sealOp(id attemptID, spans []keySet, number int) op {
 	return op{code: opSeal, key: spans[number].first(), id: id, number: number}
 }
 
-// seal returns the highest version of some parts, or 0 if one of them is not prepared.
+// seal returns the highest version of some participants, or 0 if one of them is not prepared.
 func (p *process) seal(id attemptID, spans []keySet, numbers []int) (version int, known bool) {
 	var ops []op
 	for _, n := range numbers {
@@ -275,7 +275,7 @@ func (p *process) seal(id attemptID, spans []keySet, numbers []int) (version int
 	return version, known
 }
 
-// resolve ends a try in all shards that have keys of spans, and reports whether all have confirmed that.
+// resolve ends an attempt in all shards that have keys of spans, and reports whether all have confirmed that.
 func (p *process) resolve(id attemptID, spans []keySet, version int) bool {
 	confirmed := true
 	for len(spans) > 0 {
@@ -338,7 +338,7 @@ func (p *process) recoverAttempt(record participant) {
 	p.forget(record.id, spans)
 }
 
-// decide returns the version of a try, or 0 if it is aborted or over, and the spans of its parts as far as they are known.
+// decide returns the version of an attempt, or 0 if it is aborted or over, and the spans of its participants as far as they are known.
 func (p *process) decide(record participant) (spans []keySet, version int, known bool) {
 	a := p.do(sealOp(record.id, record.spans, 0))[0]
 	primary := a.participant

@@ -238,7 +238,7 @@ func (c *client) scanOneState() {
 	}
 }
 
-// opening reads a page of the present in one step. It returns the page and the applied stamp, if the scan can go on at that version.
+// opening reads a page of the present in one step. It returns the page and the applied timestamp, if the scan can go on at that version.
 func (c *client) opening(keys, page keySet) (_ []read, version int) {
 	w := c.w
 	rt := c.node.locate(w, keys.first())

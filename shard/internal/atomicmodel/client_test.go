@@ -6,7 +6,7 @@ import "slices"
 type client struct {
 	*process
 	slot, sequence int
-	correction     int // of its clock, from the last refusal of a stamp
+	correction     int // of its clock, from the last refusal of a timestamp
 }
 
 // habit is a kind of operation.

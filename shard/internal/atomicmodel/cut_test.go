@@ -13,7 +13,7 @@ const (
 type reservation struct {
 	number    int
 	described *state // the end of the log when the leader last described it
-	again     bool   // it was surveyed twice, and the coordinator may have either answer
+	again     bool   // it was surveyed twice, and the coordinator may have either response
 	held      bool
 }
 
@@ -36,7 +36,7 @@ func (l *leader) survey(id int) response {
 	return response{result: result{status: ok, version: l.reserved[id].number}, view: l.state(), from: l}
 }
 
-// holdReserved stops the log. Its answer has a state only if the log has grown since the survey.
+// holdReserved stops the log. Its response has a state only if the log has grown since the survey.
 func (l *leader) holdReserved(id int) response {
 	res := l.reserved[id]
 	if res == nil {
@@ -79,7 +79,7 @@ func (l *leader) releaseReserved(r *request) {
 	})
 }
 
-// cut surveys, holds and releases the shards, and reports whether that has given one moment of the keys.
+// cut surveys, holds and releases the shards, and reports whether that has given a consistent snapshot of the keys.
 func (s *snapshot) cut() bool {
 	w, id, began := s.w, s.w.newID(), s.w.oracle.moment()
 	var leaders []*leader

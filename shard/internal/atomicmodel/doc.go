@@ -17,7 +17,7 @@
 //	stamped_test.go  stamped keys
 //	oracle_test.go   what must be true           rules_test.go     what can be left out
 //
-// The oracle keeps two orders, so it needs no search. In real time, a batch happens when its last part is prepared, or when
+// The oracle keeps two orders, so it needs no search. In real time, a batch happens when its last participant is prepared, or when
 // its intent's last rechecks begin. It happens at most once, whole, and with its reads true. What a read, a View, a
 // read-only Commit or a snapshot returns was true at one moment of its call. In the order of versions, every transaction
 // and every run sees exactly the writes up to its version, and no later write gets a version below a read or a watermark.

@@ -10,7 +10,7 @@ import (
 // ceilingLead is how far beyond a read a node asks its peers to record a ceiling.
 const ceilingLead = 60
 
-// raiseFloor returns once no entry can give one of some keys a version up to at, other than by the lock of a part or an intent.
+// raiseFloor returns once no entry can give one of some keys a version up to at, other than by the lock of a participant or an intent.
 // With locks, it waits for those too. It returns false if the route is stale, and at the deadline.
 func (p *process) raiseFloor(rt route, keys keySet, at int, locks bool) bool {
 	w, l := p.w, rt.leader

@@ -119,7 +119,7 @@ func (l *leader) receive(r *request) {
 
 // ahead returns the requests in the queue that r has to wait for.
 func (l *leader) ahead(r *request) (out []*request) {
-	// After a merge a try may have two parts here, and those who wait may be waiting for the first.
+	// After a merge an attempt may have two participants here, and those who wait may be waiting for the first.
 	passes := l.w.has(t6Pass) && slices.ContainsFunc(l.state().participants, func(p participant) bool { return p.id == r.id })
 	earlier := true
 	for _, o := range l.queue {
@@ -136,7 +136,7 @@ func (l *leader) blocked(r *request) bool {
 	return len(l.ahead(r)) > 0 || len(l.holders(r)) > 0
 }
 
-// holders returns the parts whose locks r has to wait for. It need not wait for a part whose Resolve is ahead of it (T10).
+// holders returns the participants whose locks r has to wait for. It need not wait for a participant whose Resolve is ahead of it (T10).
 func (l *leader) holders(r *request) (out []participant) {
 	for _, p := range l.state().participants {
 		if _, resolving := l.resolving[p.id]; !resolving && p.steps.blocks(l.w, r.steps) {

@@ -9,7 +9,7 @@ type entry struct {
 	highest int // no version of the entry is higher
 }
 
-// lowest returns a bound for the stamp that the entry will get.
+// lowest returns a bound for the timestamp that the entry will get.
 func (e *entry) lowest() int { return max(e.clock, e.raise+1) }
 
 // commit takes the inbox to the log, unless the shard is held.
@@ -54,7 +54,7 @@ func (l *leader) appendEntry(r *request) {
 	l.log = append(l.log, e)
 }
 
-// highest returns a bound for the shard's stamp after the entries in flight.
+// highest returns a bound for the shard's timestamp after the entries in flight.
 func (l *leader) highest() int {
 	if n := len(l.log); n > 0 {
 		return l.log[n-1].highest

@@ -12,7 +12,7 @@ const (
 	maxClients = 4 // each has one slot
 
 	sessionAge   = 500 // for which a record is kept, unless there are too many
-	sessionAhead = 200 // by which a session may be born after the shard's stamp
+	sessionAhead = 200 // by which a session may be born after the shard's timestamp
 )
 
 // keySet has one bit for each key.
@@ -188,14 +188,14 @@ const (
 	committed
 )
 
-// participant is a shard's record of a part.
+// participant is a shard's record of a participant.
 type participant struct {
 	id      attemptID
 	number  int
 	state   participantState
 	version int
 	session session
-	spans   []keySet // in the head those of all parts, in the others the head's and their own
+	spans   []keySet // in the primary those of all participants, in the others the primary's and their own
 	steps   steps    // whose keys are locked
 	due     int      // when recovery looks after it
 }
@@ -210,8 +210,8 @@ type state struct {
 
 	rows         rows
 	timestamp    int
-	removed      [maxKeys]int // no key was removed at a higher stamp
-	unlocked     [maxKeys]int // the stamp after the last merge, or the last write that held a lock on the key
+	removed      [maxKeys]int // no key was removed at a higher timestamp
+	unlocked     [maxKeys]int // the timestamp after the last merge, or the last write that held a lock on the key
 	open         int          // the lowest version that an intent may still commit with, or 0
 	history      history
 	sessions     [maxClients]sessionRecord

@@ -47,7 +47,7 @@ type sighting struct {
 	reads        []read
 }
 
-// attemptFacts has the stamp at which each part of a try was prepared, or 0.
+// attemptFacts has the timestamp at which each participant of an attempt was prepared, or 0.
 type attemptFacts struct{ timestamps []int }
 
 func (o *oracle) moment() int  { return len(o.history) - 1 }
@@ -196,7 +196,7 @@ func (o *oracle) checkSighting(s sighting) {
 	}
 }
 
-// applied checks the state and the answer after an entry.
+// applied checks the state and the response after an entry.
 func (o *oracle) applied(st *state, a response) {
 	if a.status == locked && len(st.participants) == 0 {
 		o.w.breaks("wrong answer: %v says locked, and has no locks", st.keys)

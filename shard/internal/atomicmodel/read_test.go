@@ -7,7 +7,7 @@ type read struct {
 	keys    keySet
 	page    bool
 	rows    rows
-	before  int // it has seen everything up to this stamp
+	before  int // it has seen everything up to this timestamp
 	removed int // it has seen no removal of its keys above this one
 	changed int // the time at which the last of its changes was applied
 	version int // of that change, in a read at a version
@@ -110,7 +110,7 @@ func (p *process) serveRead(rt route, r *read) bool {
 	return lockedKeys&r.keys == 0 || !w.has(t7Locks) || !r.page && rt.leader.readCommitted(locks, r)
 }
 
-// readCommitted answers the read of a locked key from the part that holds the lock, if that is known to commit (T10).
+// readCommitted answers the read of a locked key from the participant that holds the lock, if that is known to commit (T10).
 func (l *leader) readCommitted(locks *state, r *read) bool {
 	w := l.w
 	for _, p := range locks.participants {

@@ -8,7 +8,7 @@ import (
 // node is a server or the machine of a client. It has a clock and a cache of routes.
 type node struct {
 	skew   int // of its clock
-	born   int // of its last try, or the highest seal floor that it has met
+	born   int // of its last attempt, or the highest seal floor that it has met
 	routes [maxKeys]route
 	line   []*request // that wait for a group commit
 
@@ -27,7 +27,7 @@ type route struct {
 	epoch  int
 }
 
-// clock returns the node's time as a stamp, which is positive whatever the skew.
+// clock returns the node's time as a timestamp, which is positive whatever the skew.
 func (n *node) clock(w *world) int { return 10*sessionAge + w.now + n.skew }
 
 func (n *node) cover(version int) { n.timestamp = max(n.timestamp, version) }
@@ -91,7 +91,7 @@ type op struct {
 	shared          bool      // Transact: it may join a group
 	intent          *intent   // Batch
 	noWait          bool      // Prepare
-	id              attemptID // operations on parts
+	id              attemptID // operations on participants
 	number          int       // Prepare, Seal
 	spans           []keySet  // Prepare
 	version         int       // Resolve, where 0 aborts; Batch with an intent
@@ -122,10 +122,10 @@ const (
 	staleDivision status = "stale cut"
 )
 
-// result is what a session records of an answer.
+// result is what a session records of a response.
 type result struct {
 	status  status
-	version int // or the stamp that goes with expired and sealed
+	version int // or the timestamp that goes with expired and sealed
 	step    int // of a conflict
 }
 
@@ -163,7 +163,7 @@ func (w *world) carry(deliver func()) {
 	}
 }
 
-// exchange sends operations at the same time and waits for their answers. One that does not come in time is ambiguous.
+// exchange sends operations at the same time and waits for their responses. One that does not come in time is ambiguous.
 func (p *process) exchange(ops ...op) []response {
 	w, responses, open := p.w, make([]response, len(ops)), len(ops)
 	for i, o := range ops {

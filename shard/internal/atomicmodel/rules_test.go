@@ -12,36 +12,36 @@ const (
 	a1OnlyResults   rule = "A1OnlyResults" // a write that has met a lock is not recorded
 	a2Split         rule = "A2Split"       // a split copies the records
 	a2Sequence      rule = "A2Sequence"    // in a merge the higher number stays
-	a2Born          rule = "A2Born"        // in a merge the higher stamp stays
+	a2Born          rule = "A2Born"        // in a merge the higher timestamp stays
 	a3Floor         rule = "A3Floor"       // a write that is not born above the session floor is refused
 	a3Ahead         rule = "A3Ahead"       // a write that is born far ahead is refused
-	a3Highest       rule = "A3Highest"     // a record keeps the highest stamp of its slot
-	a3SameTimestamp rule = "A3SameStamp"   // a write that may have happened gets no new stamp
+	a3Highest       rule = "A3Highest"     // a record keeps the highest timestamp of its slot
+	a3SameTimestamp rule = "A3SameStamp"   // a write that may have happened gets no new timestamp
 	a3Split         rule = "A3Split"       // a split copies the session floor
 	a3Merge         rule = "A3Merge"       // in a merge the higher session floor stays
-	a4KeepOut       rule = "A4KeepOut"     // a prepared head keeps other copies out
-	a4Record        rule = "A4Record"      // the commit of the head records the result
-	a5Resent        rule = "A5Resent"      // the conflict of a second copy is settled at the head
+	a4KeepOut       rule = "A4KeepOut"     // a prepared primary keeps other copies out
+	a4Record        rule = "A4Record"      // the commit of the primary records the result
+	a5Resent        rule = "A5Resent"      // the conflict of a second copy is settled at the primary
 	a5Sealed        rule = "A5Sealed"      // so is a conflict after a Seal has said "not prepared"
 	a5Ambiguous     rule = "A5Ambiguous"   // after such a Seal no other error is definite
 	a5NoSession     rule = "A5NoSession"   // after such a Seal a batch without a session is not tried again
 
 	t1Locks         rule = "T1Locks"      // in a split the locks go with their keys
 	t1Anchor        rule = "T1Anchor"     // in a split the state goes with the anchor
-	t1Unite         rule = "T1Unite"      // a merge unites the pieces of a part
-	t1Number        rule = "T1Number"     // one part does not answer for another
-	t2Name          rule = "T2Name"       // each try has a new name
+	t1Unite         rule = "T1Unite"      // a merge unites the pieces of a participant
+	t1Number        rule = "T1Number"     // one participant does not answer for another
+	t2Name          rule = "T2Name"       // each attempt has a new name
 	t2Once          rule = "T2Once"       // a Prepare that may have arrived is not sent again
-	t3Seal          rule = "T3Seal"       // a Prepare without an answer is sealed, not taken as refused
+	t3Seal          rule = "T3Seal"       // a Prepare without a response is sealed, not taken as refused
 	t3Floor         rule = "T3Floor"      // "not prepared" raises the seal floor
 	t3Split         rule = "T3Split"      // a split copies the seal floor
 	t3Merge         rule = "T3Merge"      // in a merge the higher seal floor stays
-	t4Remember      rule = "T4Remember"   // a committed part keeps its record
+	t4Remember      rule = "T4Remember"   // a committed participant keeps its record
 	t4Confirm       rule = "T4Confirm"    // Forget waits until all shards have confirmed the Resolve
 	t5              rule = "T5"           // a resolver goes on where the shard ends
-	t6NoWait        rule = "T6NoWait"     // of parts that go at once only the last may wait
-	t6Order         rule = "T6Order"      // parts that go one by one go in key order
-	t6Pass          rule = "T6Pass"       // a try that has a part in a shard does not queue behind those who wait there
+	t6NoWait        rule = "T6NoWait"     // of participants that go at once only the last may wait
+	t6Order         rule = "T6Order"      // participants that go one by one go in key order
+	t6Pass          rule = "T6Pass"       // an attempt that has a participant in a shard does not queue behind those who wait there
 	t7Applied       rule = "T7Applied"    // a read waits for the applied index
 	t7Locks         rule = "T7Locks"      // a read heeds locks
 	t7Order         rule = "T7Order"      // it takes them before its view
@@ -54,7 +54,7 @@ const (
 	t9Absent        rule = "T9Absent"     // an absent key counts as changed after a removal
 	t9Range         rule = "T9Range"      // so does a range
 	t10Commit       rule = "T10Commit"    // a read passes a lock only after a Resolve that commits has arrived
-	t10Value        rule = "T10Value"     // it then returns the row that the part writes
+	t10Value        rule = "T10Value"     // it then returns the row that the participant writes
 	t11Interval     rule = "T11Interval"  // a run keeps a version at which all its reads hold
 	t11Removed      rule = "T11Removed"   // a result holds only from the last removal on
 	t11End          rule = "T11End"       // a run without writes ends with a check
@@ -82,7 +82,7 @@ const (
 	t17Resent       rule = "T17Resent"    // a second copy uses no intent
 	t18Floor        rule = "T18Floor"     // later entries get versions above a read
 	t18Flight       rule = "T18Flight"    // a read waits for the entries in flight that may get a version up to its own
-	t18Participants rule = "T18Parts"     // it waits for such parts
+	t18Participants rule = "T18Parts"     // it waits for such participants
 	t18Intents      rule = "T18Intents"   // and for such intents
 	t19Logged       rule = "T19Logged"    // a floor that no ceiling covers is logged before the read
 	t19Quorum       rule = "T19Quorum"    // a ceiling counts once a quorum has recorded it
@@ -118,8 +118,8 @@ const (
 	c1Resolve         rule = "C1Resolve"   // nor a Seal, Resolve or Forget
 	c1Limit           rule = "C1Limit"     // a hold ends by itself
 	c1Prepared        rule = "C1Prepared"  // a snapshot has the writes of open batches
-	c1AllParticipants rule = "C1AllParts"  // but only if all their parts are prepared
-	c1Committed       rule = "C1Committed" // a committed part counts as prepared
+	c1AllParticipants rule = "C1AllParts"  // but only if all their participants are prepared
+	c1Committed       rule = "C1Committed" // a committed participant counts as prepared
 	c2Cover           rule = "C2Cover"     // the held ranges cover what was asked
 	c2Frozen          rule = "C2Frozen"    // a frozen shard takes no hold
 	c3Written         rule = "C3Written"   // a hold reports the shards whose logs have grown since the survey
@@ -130,17 +130,17 @@ const (
 	c4CoolDown        rule = "C4Rest"      // a leader rests after a hold
 	c5                rule = "C5"          // a reserved shard begins no split or merge
 
-	sealOutside           rule = "SealOutside"    // a snapshot seals the parts in shards that it does not hold
+	sealOutside           rule = "SealOutside"    // a snapshot seals the participants in shards that it does not hold
 	sealWhileHeld         rule = "SealWhileHeld"  // it does so before it releases its holds
 	sharedLocks           rule = "SharedLocks"    // conditions lock their keys
 	rangeCount            rule = "RangeCount"     // a range condition compares the number of rows
 	rangeNewest           rule = "RangeNewest"    // and their highest version
 	freshDivision         rule = "FreshCut"       // a coordinator looks up the route before it calls a range condition torn
-	commitTimestamp       rule = "CommitStamp"    // a commit raises the shard's stamp to the version of the batch
-	watermarkParticipants rule = "WatermarkParts" // a watermark stays below the prepared parts
+	commitTimestamp       rule = "CommitStamp"    // a commit raises the shard's timestamp to the version of the batch
+	watermarkParticipants rule = "WatermarkParts" // a watermark stays below the prepared participants
 	clearOpening          rule = "ClearOpening"   // a first page gives the version only if no key of the whole scan is locked
 	catchUp               rule = "CatchUp"        // a MultiGet repeats the gets that end below its version
-	recovery              rule = "Recovery"       // leaders end the tries that their coordinators have left
+	recovery              rule = "Recovery"       // leaders end the attempts that their coordinators have left
 )
 
 // removals says what goes wrong without each rule. The search begins at a seed that is known to show it, since some

@@ -129,7 +129,7 @@ func (p *process) readPresent(keys keySet, page bool, at int) []read {
 		if (r.page || count == 0) && w.has(t11Removed) {
 			r.from = max(r.from, r.removed)
 		}
-		at = max(at, r.from) // for another try, if a write has come between the steps of this one
+		at = max(at, r.from) // for another attempt, if a write has come between the steps of this one
 		return r.from <= r.upTo
 	})
 }
@@ -151,7 +151,7 @@ func (p *process) readAt(keys keySet, page bool, at int) []read {
 	})
 }
 
-// exact reports whether the rows of a version were the present ones just before the shard's stamp passed it. A write that held a
+// exact reports whether the rows of a version were the present ones just before the shard's timestamp passed it. A write that held a
 // lock then may have taken effect on the other side of that instant than its version says.
 func (l *leader) exact(keys keySet, at int) bool {
 	w := l.w
@@ -200,7 +200,7 @@ func (r *run) repeatExactly() {
 	}
 }
 
-// probe returns the stamp of the shard that has some keys, or 0. It waits for the locks that it finds. If it is to be exact, it
+// probe returns the timestamp of the shard that has some keys, or 0. It waits for the locks that it finds. If it is to be exact, it
 // waits until there are none.
 func (c *client) probe(keys keySet, exact bool) int {
 	w := c.w

@@ -83,7 +83,7 @@ func (c *client) snapshot() {
 	c.suspend()
 }
 
-// snapshot is one attempt to get one moment of some keys.
+// snapshot is one attempt to get a consistent snapshot of some keys.
 type snapshot struct {
 	*process
 	keys  keySet
@@ -112,7 +112,7 @@ func (s *snapshot) readViews() bool {
 	return true
 }
 
-// versionOf returns the version of a record's try, or 0 if that has not happened.
+// versionOf returns the version of a record's attempt, or 0 if that has not happened.
 func (s *snapshot) versionOf(record participant) (version int, known bool) {
 	spans := record.spans
 	for n := 0; n < len(spans); n++ {

@@ -34,7 +34,7 @@ func (st *state) cutLogAt(w *world, key int) (version int, allowed bool) {
 	return version, !slices.ContainsFunc(st.participants, isCut) || !w.has(t21Split)
 }
 
-// afterRaising returns a function that passes the answer to a batch on, once the log's shard gives later writes higher versions.
+// afterRaising returns a function that passes the response to a batch on, once the log's shard gives later writes higher versions.
 func afterRaising(w *world, n *node, reply func(response)) func(response) {
 	return func(a response) {
 		if a.status != ok {

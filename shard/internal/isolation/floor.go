@@ -102,7 +102,7 @@ type Entry struct {
 	place      int // in the list of the Store, whose lock guards it
 }
 
-// Propose puts an entry in flight, whose Stamp is wall. If ok is true, the entry must begin with a wire.RaiseOp of the other results.
+// Propose puts an entry in flight, whose Timestamp is wall. If ok is true, the entry must begin with a wire.RaiseOp of the other results.
 // An entry without operations stands for a command that takes no timestamp. The owner then logs the raise before that command.
 func (s *Shard) Propose(e *Entry, wall uint64) (floor, openIntent uint64, ok bool) {
 	store := s.replica.Store()

@@ -194,7 +194,7 @@ func TestAReadHeedsALockThatIsAnnouncedButNotPublished(t *testing.T) {
 	})
 }
 
-// Each waiting write checks all waiting reads before it passes a lock, so the answer for a read must not be computed again.
+// Each waiting write checks all waiting reads before it passes a lock, so the response for a read must not be computed again.
 func TestAWaitingGetSearchesACommittedParticipantOnce(t *testing.T) {
 	withLeader(t, func(l *leader) {
 		l.send(resolveOf(1, l.do(prepareOf(1, "b"))))
@@ -205,10 +205,10 @@ func TestAWaitingGetSearchesACommittedParticipantOnce(t *testing.T) {
 		}
 		participant.Steps = nil
 		if !q.passesLocked(get, &participant) {
-			l.t.Error("the steps of the part were searched again")
+			l.t.Error("the steps of the participant were searched again")
 		}
 		if other := participant; q.passesLocked(get, &other) {
-			l.t.Error("the result for one part was used for another")
+			l.t.Error("the result for one participant was used for another")
 		}
 	})
 }

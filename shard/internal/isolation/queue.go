@@ -74,8 +74,8 @@ type queued struct {
 	behind *queued
 	holder *apply.Participant
 
-	// Of a Get: the last part that was searched for its key, and whether that stores a row under the key. Each waiting write asks
-	// this of each waiting Get, and a search takes as long as the part has steps.
+	// Of a Get: the last participant that was searched for its key, and whether that stores a row under the key. Each waiting write asks
+	// this of each waiting Get, and a search takes as long as the participant has steps.
 	searched *apply.Participant
 	stored   bool
 }
@@ -123,7 +123,7 @@ func (q *queue) missesDeadlineLocked(at int, now time.Duration) bool {
 		slices.ContainsFunc(q.mu.list[at+1:], func(o *queued) bool { return o.behind == e && !o.gone })
 }
 
-// tooLate is the answer to a request that cannot be served before its deadline.
+// tooLate is the response to a request that cannot be served before its deadline.
 func (q *queue) tooLate() wire.Response {
 	resp := q.shard.replica.Store().Busy("lock-wait", tooLateMs)
 	resp.Flags = wire.FlagTooLate
@@ -162,7 +162,7 @@ func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
 		at, e.behind = 0, nil
 	}
 	if e.code == wire.OpPrepare && len(participants.Of(e.attempt)) > 0 {
-		at, e.behind = 0, nil // after a merge, those before it may be waiting for another part of its own try
+		at, e.behind = 0, nil // after a merge, those before it may be waiting for another participant of its own attempt
 	}
 	if e.behind != nil && !e.behind.gone ||
 		e.holder != nil && participants.Find(e.holder.ID, e.holder.Number) == e.holder && !q.passesLocked(e, e.holder) {
@@ -260,7 +260,7 @@ func (s *Shard) Pass(op *wire.Op, enqueue func() (wire.Response, bool)) (wire.Re
 	return resp, ok
 }
 
-// Write sends any other valid write on to the log, now or in its turn, or returns the answer that ends it.
+// Write sends any other valid write on to the log, now or in its turn, or returns the response that ends it.
 func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Response, bool) {
 	q, leads := &s.ensureLocks().queue, s.replica.Status().Leads
 	switch {

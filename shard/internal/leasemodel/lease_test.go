@@ -108,7 +108,7 @@ func (r *replica) step(m *message) {
 	}
 }
 
-// send gives a message to the network, stamped if it answers the leader that was promised something.
+// send gives a message to the network, with a lease ack if it answers the leader that was promised something.
 func (r *replica) send(m raftpb.Message) {
 	var s leaseAck
 	if m.Type == raftpb.MsgAppResp || m.Type == raftpb.MsgHeartbeatResp {
@@ -253,7 +253,7 @@ func (r *replica) sendLateHeartbeats(term uint64) {
 	}
 }
 
-// refresh publishes the lease anew, from what is counted now. It is called whenever that may have changed, before
+// refresh publishes the lease again, from what is counted now. It is called whenever that may have changed, before
 // anything leaves that follows from the change.
 func (r *replica) refresh() {
 	w := r.st.w

@@ -64,7 +64,7 @@ func newDisk(shard base.ShardID, id uint64, m machine, term uint64) *disk {
 	return d
 }
 
-// replica is one replica in one life of its store: what its worker owns, and what that publishes to readers.
+// replica is one replica in one incarnation of its store: what its worker owns, and what that publishes to readers.
 type replica struct {
 	st    *store
 	shard base.ShardID
@@ -114,7 +114,7 @@ type given struct {
 	term  uint64
 }
 
-// leaseAck is what a follower's answer says: the epoch under which it has stepped the leader's message, and its commit
+// leaseAck is what a follower's response says: the epoch under which it has stepped the leader's message, and its commit
 // index.
 type leaseAck struct {
 	epoch, commit uint64
@@ -136,7 +136,7 @@ func (silent) Fatalf(f string, v ...any) { panic(fmt.Sprintf(f, v...)) }
 func (silent) Panic(v ...any)            { panic(fmt.Sprint(v...)) }
 func (silent) Panicf(f string, v ...any) { panic(fmt.Sprintf(f, v...)) }
 
-// load makes the replica of a disk in the present life of the store.
+// load makes the replica of a disk in the present incarnation of the store.
 func (st *store) load(d *disk) *replica {
 	rn, err := raft.NewRawNode(&raft.Config{
 		ID: d.id, ElectionTick: election, HeartbeatTick: 2, Storage: logStore{d.log, d}, Applied: d.saved.applied,

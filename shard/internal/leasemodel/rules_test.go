@@ -12,7 +12,7 @@ const (
 	V1Lead
 	// V2: a leader counts every voter on a store that supports its own.
 	V2
-	// V2Epoch: any stamp of the term counts while its store supports the leader's, of whatever epoch.
+	// V2Epoch: any lease ack of the term counts while its store supports the leader's, of whatever epoch.
 	V2Epoch
 	// V3: a leader counts itself before it has applied an entry of its own term.
 	V3

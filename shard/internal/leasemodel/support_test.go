@@ -179,7 +179,7 @@ func (st *store) takeHint(h hint) {
 			if p := r.promise; p.store == h.store && p.epoch == h.epoch {
 				w.in(w.between(time.Millisecond, 50*time.Millisecond), st, r.runOut)
 			}
-		case fresh, again: // V2, V12: a new stamp is needed, or what was missed is
+		case fresh, again: // V2, V12: a new lease ack is needed, or what was missed is
 			w.in(w.between(time.Millisecond, 50*time.Millisecond), st, func() { r.wake() })
 		case released: // V8
 			for _, g := range h.items {

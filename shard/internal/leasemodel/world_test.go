@@ -16,7 +16,7 @@ import (
 const (
 	promise   = 800 * time.Millisecond // D
 	margin    = 0.05                   // bound on the ratio of the rates of any two clocks
-	heartbeat = 250 * time.Millisecond // between beats of stores
+	heartbeat = 250 * time.Millisecond // between heartbeats of stores
 	interval  = 100 * time.Millisecond // between ticks
 	election  = 10                     // ElectionTick
 )
@@ -72,7 +72,7 @@ func (s *stats) add(o stats) {
 }
 
 // event is something to do at a time. One of a store waits while the store is paused, and is void once it has died,
-// unless it is of any life.
+// unless it is of any incarnation.
 type event struct {
 	at          time.Duration
 	seq         uint64
@@ -123,7 +123,7 @@ func (q *events) pop() *event {
 	return first
 }
 
-// in does something after a while of real time; on a store, in its present life, if one is given.
+// in does something after a while of real time; on a store, in its present incarnation, if one is given.
 func (w *world) in(d time.Duration, st *store, do func()) {
 	incarnation := uint64(0)
 	if st != nil {
@@ -189,7 +189,7 @@ func (w *world) logf(format string, args ...any) {
 // tracing is asked before a line is put together that costs something.
 func (w *world) tracing() bool { return w.trace != nil }
 
-// store is one store: what is on its disk, and what the process of its present life holds.
+// store is one store: what is on its disk, and what the process of its present incarnation holds.
 type store struct {
 	w    *world
 	id   base.StoreID
@@ -229,7 +229,7 @@ func (st *store) replica(shard base.ShardID) *replica {
 	return nil
 }
 
-// start begins a life of the store from its disk.
+// start begins an incarnation of the store from its disk.
 func (st *store) start() {
 	w := st.w
 	st.up = true
@@ -246,7 +246,7 @@ func (st *store) start() {
 	w.logf("%s starts its life %d", st, st.incarnation)
 }
 
-// stop ends a life at once. Of a sync under way nobody knows whether it happened.
+// stop ends an incarnation at once. Of a sync in flight nobody knows whether it happened.
 func (st *store) stop() {
 	st.w.stats.restarts++
 	for _, r := range st.replicas {
@@ -293,7 +293,7 @@ func (st *store) tick(incarnation uint64) {
 	})
 }
 
-// quarantined is V7: the store may have promised something in its previous life that still binds it.
+// quarantined is V7: the store may have promised something in its previous incarnation that still binds it.
 func (st *store) quarantined() bool {
 	return st.incarnation > 1 && st.clock() < st.born+promise && !st.w.without(V7)
 }

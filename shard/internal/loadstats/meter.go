@@ -12,8 +12,8 @@ import (
 // Load holds a replica's rates per second. Each rate is a moving average with a half-life of halfLife.
 type Load struct {
 	Reads, Writes         float64 // requests
-	ReadBytes, WriteBytes float64 // of answers, and of log entries
-	// CPUMicros is an estimate of the processor time in microseconds: the time in reads, by samples, and in apply. It
+	ReadBytes, WriteBytes float64 // of responses, and of log entries
+	// CPUMicros is an estimate of the CPU time in microseconds: the time in reads, by samples, and in apply. It
 	// includes waits for the disk there, and leaves out the work of raft and of the network.
 	CPUMicros float64
 }
@@ -173,7 +173,7 @@ func (m *Meter) Absorb(from *Meter, now time.Duration) {
 // CountRead counts the start of a read, and reports whether to time it.
 func (m *Meter) CountRead() (picked bool) { return Picked(m.reads.Add(1)) }
 
-// CountResponse counts the bytes of a read's answer.
+// CountResponse counts the bytes of a read's response.
 func (m *Meter) CountResponse(bytes int) { m.readBytes.Add(uint64(bytes)) }
 
 // CountReadTime counts the duration of a read that was picked, for itself and for those that were not.

@@ -2,7 +2,7 @@
 // the requests, and from the sample tells which keys are the busiest and which key would divide the load into two halves. The
 // package touches no replica, no disk and no clock. A sample that would have to wait for another one is left out.
 //
-// A Sampler collects for one Window at a time. Questions are answered from the last whole window, so that an answer rests
+// A Sampler collects for one Window at a time. Queries are answered from the last whole window, so that a response rests
 // on the recent past and does not change from call to call.
 package loadstats
 
@@ -23,7 +23,7 @@ import (
 const SampleEvery = 32
 
 const (
-	// Window is how long requests are collected before questions are answered from them.
+	// Window is how long requests are collected before queries are answered from them.
 	Window = 10 * time.Second
 	// windowSpans and windowBytes bound the reservoir of a window: spans, and bytes of their keys.
 	windowSpans = 128
@@ -73,7 +73,7 @@ func (s *Sampler) turnLocked(now time.Duration) {
 	s.mu.cur = old
 }
 
-// Read takes a read that was picked for the sample (Picked), and its whole encoded answer.
+// Read takes a read that was picked for the sample (Picked), and its whole encoded response.
 func (s *Sampler) Read(op *wire.Op, response []byte, now time.Duration) {
 	var resp wire.Response
 	if _, err := wire.DecodeResponse(response, &resp); err != nil || resp.Code != wire.OK && resp.Code != wire.NotFound {

@@ -1,11 +1,11 @@
-// Package overlap decides what a raft group may do while writes of its log are under way (rule R1). Raft 3.5 expects a
+// Package overlap decides what a raft group may do while writes of its log are in flight (rule R1). Raft 3.5 expects a
 // Ready to be durable before it is advanced. Here it is advanced at once, and Disk keeps from raft, from the peers and
 // from apply whatever would rely on the part that is not durable. The package does no I/O and keeps no messages.
 //
 // The caller's duties:
 //
 //  1. While Syncing, step only proposals, reads and the messages that MayStep allows, in their order. Ticks, campaigns,
-//     transfers, snapshots and truncations wait until no write is under way.
+//     transfers, snapshots and truncations wait until no write is in flight.
 //  2. Tell Write of each Ready with entries, a term or a vote, and Synced of its end, in the same order. A crash must
 //     keep a prefix of these writes, and raft must be able to read the entries from its storage at the next step.
 //  3. Publish what Commit returns. Send the messages for which LeavesEarly holds, and hold the others in order.
@@ -34,14 +34,14 @@ type Disk struct {
 	syncs   int
 }
 
-// Syncing reports whether a write is under way.
+// Syncing reports whether a write is in flight.
 func (d *Disk) Syncing() bool { return d.syncs > 0 }
 
 func (d *Disk) has(index uint64) bool { return d.syncs == 0 || index <= d.durable }
 
 // Write notes that a Ready goes to the disk, with its entries if it has any. It returns what Synced is to be told.
 //
-// Only a write that finds no other under way can replace entries, or be without any. Those that follow come from the
+// Only a write that finds no other in flight can replace entries, or be without any. Those that follow come from the
 // leader of the same term, and continue its log. So the end of a sync never speaks of an entry that has been replaced.
 func (d *Disk) Write(ents []raftpb.Entry) (last uint64) {
 	durable := uint64(math.MaxUint64)
@@ -126,7 +126,7 @@ func (d *Disk) Released(held []raftpb.Message) int {
 }
 
 // Durable returns the committed entries that may be applied. Applied state is not ordered behind a write of the log that
-// is under way, so after a crash it could be ahead of the log. Raft offers the others again.
+// is in flight, so after a crash it could be ahead of the log. Raft offers the others again.
 func (d *Disk) Durable(committed []raftpb.Entry) []raftpb.Entry {
 	n := len(committed)
 	for n > 0 && !d.has(committed[n-1].Index) {

@@ -10,7 +10,7 @@ import (
 
 const (
 	electionTicks = 10
-	maxWrites     = 3 // under way
+	maxWrites     = 3 // in flight
 )
 
 // stored is a log and a hard state. The log is never shortened at the front, so that the oracle sees all of it.
@@ -65,7 +65,7 @@ type incarnation struct {
 	storage *raft.MemoryStorage
 	log     []raftpb.Entry // all of storage, by index
 	disk    Disk
-	writes  []write // under way
+	writes  []write // in flight
 
 	term, vote uint64
 	leads      bool
@@ -127,7 +127,7 @@ func (r *replica) start() {
 	must(err)
 }
 
-// crash keeps some of the oldest writes that are under way, and the applied state or an older one.
+// crash keeps some of the oldest writes that are in flight, and the applied state or an older one.
 func (r *replica) crash() {
 	kept := r.w.rand.IntN(len(r.writes) + 1)
 	for _, w := range r.writes[:kept] {

@@ -48,7 +48,7 @@ func AddsBytes(op *wire.Op) bool {
 	return op.Code == wire.OpPut
 }
 
-// CheckWrite has a leader refuse a write for which there is no room on this disk or on those of a quorum. Arg of the answer
+// CheckWrite has a leader refuse a write for which there is no room on this disk or on those of a quorum. Arg of the response
 // says whether it makes sense to try again. The records of the control plane always pass, since without them no shard
 // could be moved and no node be added.
 func (p *Policy) CheckWrite(sh Shard, op *wire.Op) (resp wire.Response, ok bool) {
@@ -134,7 +134,7 @@ func (p *Policy) refusal(reason string) wire.Response {
 	return wire.Response{Code: wire.DiskFull, Payload: []byte(reason + ". " + figures + ". Free disk space or add nodes")}
 }
 
-// CheckGrowth returns the answer to a write that adds bytes, if a leader has no room for it.
+// CheckGrowth returns the response to a write that adds bytes, if a leader has no room for it.
 func (p *Policy) CheckGrowth(sh Shard) (resp wire.Response, ok bool) {
 	d := sh.Desc
 	refuse := func(arg uint64, format string, args ...any) (wire.Response, bool) {

@@ -5,7 +5,7 @@
 // without it. Without such a quorum nothing could be committed any more: not the first entry of a new leader, without
 // which nobody can read, and not the deletes and changes of members that free space. So the leader then refuses all
 // writes that add bytes, with the names of the full stores, and the followers take the other entries into the space
-// that is left. Both sides learn the state of the disks from the beats of store liveness. If they disagree for a
+// that is left. Both sides learn the state of the disks from the heartbeats of store liveness. If they disagree for a
 // moment, a few entries are refused in vain or sent again.
 package space
 

@@ -2,7 +2,7 @@
 // the store has found, and returns what to do. It reads no disk and no clock, and starts no goroutine.
 //
 // Expired rows are found in the store's index of expiries, by two passes. The first goes over each entry once, when it is due. The
-// second goes over the entries that stay behind, until they are gone. Times in the index are stamps of package wire.
+// second goes over the entries that stay behind, until they are gone. Times in the index are timestamps of package wire.
 package sweep
 
 import (

@@ -1,6 +1,6 @@
 // Package front is the protocol between the benchmark and its dragonboat nodes, since dragonboat is a library and has none for
-// clients. It is as thin as it can be, so that what is measured is dragonboat: frames over TCP, any number of calls under way
-// on a connection, answers in any order, and one write for all frames that wait.
+// clients. It is as thin as it can be, so that what is measured is dragonboat: frames over TCP, any number of calls in flight
+// on a connection, responses in any order, and one write for all frames that wait.
 //
 //	frame:  length of body (4) | call id (8) | shard (2) | kind (1) | body
 package front
@@ -28,11 +28,11 @@ const (
 	Get                    // a key; answered with its value
 	Scan                   // a count (4) and the first key; answered with pairs of this shard
 	Lead                   // nothing; fails until the node leads the shard, which it tries to
-	OK                     // the answer
+	OK                     // the response
 	Failed                 // the text of an error
 )
 
-// Frame is one call or its answer.
+// Frame is one call or its response.
 type Frame struct {
 	ID    uint64
 	Shard uint16
@@ -72,7 +72,7 @@ type Conn struct {
 	writer sync.WaitGroup
 	mu     struct {
 		sync.Mutex
-		out []byte // frames that wait: at most one for each call under way
+		out []byte // frames that wait: at most one for each call in flight
 	}
 }
 
@@ -181,7 +181,7 @@ func (c *Client) take(id uint64) chan Frame {
 	return response
 }
 
-// Call returns the body of the answer.
+// Call returns the body of the response.
 func (c *Client) Call(ctx context.Context, kind Kind, shard uint16, body []byte) ([]byte, error) {
 	response := make(chan Frame, 1)
 	c.mu.Lock()
@@ -205,7 +205,7 @@ func (c *Client) Call(ctx context.Context, kind Kind, shard uint16, body []byte)
 	}
 }
 
-// Close fails the calls that are under way.
+// Close fails the calls that are in flight.
 func (c *Client) Close() error {
 	err := c.conn.Close()
 	<-c.done

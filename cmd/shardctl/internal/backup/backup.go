@@ -448,7 +448,7 @@ deletion waits for it.`,
 		Example: `  shardctl backup delete s3://backups/prod 20300101-023000.000`,
 		Args:    cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
-			_, err := c.admin.BackupStatus(ctx) // no question without a cluster
+			_, err := c.admin.BackupStatus(ctx) // no prompt without a cluster
 			if err == nil && !yes {
 				err = env.AskYesNo(c.Command, "Delete the backup "+c.args[1]+", and any restore points of an archive that depend on it?", "--yes")
 			}

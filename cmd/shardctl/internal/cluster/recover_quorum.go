@@ -351,7 +351,7 @@ func runRecovery(ctx context.Context, o *env.Conn, c *cobra.Command, a *admin.Cl
 		return err
 	}
 	if err != nil {
-		r = plan // the next answer says whether the recovery has begun
+		r = plan // the next response says whether the recovery has begun
 	}
 	w := render.Messages(c, o.JSON())
 	v := &recoveryView{w: w, screen: cli.NewScreen(w)}

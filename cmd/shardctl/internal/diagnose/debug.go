@@ -116,7 +116,7 @@ cpu, the disk, the node's commits, those of other leaders, or compactions.`,
 	return c
 }
 
-// stagesOf returns what a node has measured between two answers, was and now. A node that restarted in between has begun
+// stagesOf returns what a node has measured between two responses, was and now. A node that restarted in between has begun
 // to count from zero, so all of now counts.
 func stagesOf(now, was *sharddv1.LatencyResponse) (out []stageJSON) {
 	type key struct{ op, stage string }

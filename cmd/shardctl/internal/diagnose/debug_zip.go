@@ -60,7 +60,7 @@ const (
 	// mostDescribed bounds the shards whose replicas are asked for their state.
 	mostDescribed = 32
 	mostJobs      = 1000
-	// askAtOnce bounds the questions in flight, and so the answers in memory.
+	// askAtOnce bounds the requests in flight, and so the responses in memory.
 	askAtOnce = 16
 )
 
@@ -150,7 +150,7 @@ func (b *bundle) redact(m proto.Message) {
 	b.keys.Message(m)
 }
 
-// ask adds the answer to a question, in the background. It redacts a protobuf message; question must redact anything else.
+// ask adds the response to a request, in the background. It redacts a protobuf message; question must redact anything else.
 func (b *bundle) ask(ctx context.Context, name string, question func(context.Context) (any, error)) {
 	b.asks.Go(func() {
 		b.slots <- struct{}{}

@@ -111,9 +111,9 @@ type topScreen struct {
 	by            string
 	every         time.Duration
 	width, height int
-	last          *sharddv1.TopResponse // nil before the first answer
-	at            time.Time             // of the last answer
-	trouble       error                 // why the last question got none
+	last          *sharddv1.TopResponse // nil before the first response
+	at            time.Time             // of the last response
+	trouble       error                 // why the last request got none
 	held          bool
 }
 
@@ -137,7 +137,7 @@ type (
 
 func (m *topModel) Init() tea.Cmd { return tea.Batch(m.question(), m.tick()) }
 
-// question asks once, unless the last question is still out.
+// question asks once, unless the last request is still out.
 func (m *topModel) question() tea.Cmd {
 	if m.asking {
 		return nil

@@ -79,11 +79,11 @@ func TestAKeyChangesTheOrderOfTopAtOnce(t *testing.T) {
 		t.Error("asks twice at once")
 	}
 	if cmd := press(m, "c"); m.by != admin.ByCPU || cmd != nil {
-		t.Errorf("by %s while a question is out", m.by)
+		t.Errorf("by %s while a request is out", m.by)
 	}
 	_, cmd := m.Update(first()) // in the old order: asked again
 	if cmd == nil || m.last != nil {
-		t.Fatal("an answer in the old order was taken")
+		t.Fatal("a response in the old order was taken")
 	}
 	m.Update(cmd())
 	if m.last == nil || strings.Join(*asked, " ") != "requests cpu" {

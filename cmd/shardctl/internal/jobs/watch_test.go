@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/test/golden"
 )
 
-// aMove is a move of a shard as a watcher sees it, question by question.
+// aMove is a move of a shard as a watcher sees it, request by request.
 func aMove() []*sharddv1.Job {
 	const mib = 1 << 20
 	step := func(name, state, detail string) *sharddv1.JobStep {
@@ -52,14 +52,14 @@ func aMove() []*sharddv1.Job {
 			step("remove n1", w, "")),
 		at(7, "running", added, sent, behind(2000), step("joint", w, ""), step("remove n1", w, "")),
 		at(8, "running", added, sent, behind(500), step("joint", w, ""), step("remove n1", w, "")),
-		nil, nil, // no answer
+		nil, nil, // no response
 		at(11, "running", added, sent, step("catch up", "done", ""), step("joint", "running", "n1 hands over to n2"),
 			step("remove n1", w, "")),
 		at(12, "done", added, sent, step("catch up", "done", ""), step("joint", "done", ""), step("remove n1", "done", "")),
 	}
 }
 
-// watchOf follows the states of a job, one second for each question; between is called before each.
+// watchOf follows the states of a job, one second for each request; between is called before each.
 func watchOf(t *testing.T, jobs []*sharddv1.Job, view jobView, between func()) (last *sharddv1.Job, err error) {
 	n := 0
 	get := func(context.Context) (*sharddv1.Job, error) {

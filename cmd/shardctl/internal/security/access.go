@@ -346,7 +346,7 @@ func usageOf(now, was *sharddv1.AccessUsageResponse) (out []callerJSON) {
 	return out
 }
 
-// requestsOf returns how many requests of a caller an answer has counted.
+// requestsOf returns how many requests of a caller a response has counted.
 func requestsOf(r *sharddv1.AccessUsageResponse, of *sharddv1.CallerUsage) uint64 {
 	for _, u := range r.GetCallers() {
 		if u.GetPrincipal() == of.GetPrincipal() && u.GetHost() == of.GetHost() {

@@ -114,7 +114,7 @@ type Spooled interface {
 
 // Conn is the grpc.ClientConnInterface of one HTTP request. It returns the errors of handlers unchanged.
 //
-// A large response (a *rpc.Held or a Spilled) counts against the node's memory until the caller asks for the next response
+// A large response (a *rpc.Held or a Spooled) counts against the node's memory until the caller asks for the next response
 // or calls Close. Calls may be concurrent only if their responses are never of these types.
 type Conn struct {
 	// Peer is the peer that handlers see. It may be changed before the first call.
@@ -163,7 +163,7 @@ func unknownMethod(name string) error {
 	return status.Errorf(codes.Unimplemented, "unknown method %s", name)
 }
 
-// Call makes a unary call, and returns the handler's own response instead of a copy. The response must not be Spilled.
+// Call makes a unary call, and returns the handler's own response instead of a copy. The response must not be Spooled.
 func Call[Response proto.Message](ctx context.Context, c *Conn, method string, req proto.Message) (none Response, _ error) {
 	resp, err := c.call(ctx, method, req)
 	if err != nil {
@@ -194,7 +194,7 @@ func (c *Conn) call(ctx context.Context, name string, req any) (any, error) {
 	return m.unary(m.service, c.Context(ctx), func(into any) error { return b.receive(req, into) }, b.intercept)
 }
 
-// hold takes over a response, and returns its message. It returns nil for a Spilled, which stands for a message of reply's type.
+// hold takes over a response, and returns its message. It returns nil for a Spooled, which stands for a message of reply's type.
 func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
 	switch resp := resp.(type) {
 	case Spooled:
@@ -209,7 +209,7 @@ func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
 	return resp.(proto.Message)
 }
 
-// TakeSpooled returns the last response and the type of its message, if that response is Spilled. The caller has then received an
+// TakeSpooled returns the last response and the type of its message, if that response is Spooled. The caller has then received an
 // empty message. TakeSpooled returns each response only once, and nil otherwise.
 func (c *Conn) TakeSpooled() (Spooled, protoreflect.MessageType) {
 	spooled := c.spooled

@@ -4,7 +4,7 @@
 //	reports --> Receiver --> IndexWriter --> shard index in the meta shard
 //	               |
 //	               v
-//	             View --> Driver --> jobs.Runner --> JobCluster --> package shardops
+//	       DriverView --> Driver --> jobs.Runner --> JobCluster --> package shardops
 //	                        ^
 //	                   PolicyCache <-- balance settings and placement rules in the meta shard
 //

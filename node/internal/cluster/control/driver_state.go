@@ -24,7 +24,7 @@ const (
 	reportTimeout = 10 * time.Second
 )
 
-// driverState is the driver's state in memory during one term. The lock of the View guards it.
+// driverState is the driver's state in memory during one term. The lock of the DriverView guards it.
 type driverState struct {
 	planner  *plan.Planner // nil before the first round
 	token    placement.DriverToken

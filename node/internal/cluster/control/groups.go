@@ -12,7 +12,7 @@ import (
 // walkAtOnce bounds the shards that one call of Groups.Walk visits, because reports wait meanwhile.
 const walkAtOnce = 4096
 
-// Groups lets a walk over the View judge shards that are alike only once. Those have the same rule, leader and replicas, and the same
+// Groups lets a walk over the DriverView judge shards that are alike only once. Those have the same rule, leader and replicas, and the same
 // reports about them. Copysets keep the groups at a few for each node, however many shards there are.
 type Groups[G any] struct {
 	View  *DriverView

@@ -148,7 +148,7 @@ func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, r
 	return findings, CallError(err)
 }
 
-// Nodes also updates the members of the View, so that a following call of Picker or Fits knows the same nodes.
+// Nodes also updates the members of the DriverView, so that a following call of Picker or Fits knows the same nodes.
 func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error) {
 	term, leads := c.Meta.Leads()
 	records, err := c.Reports.Nodes(ctx)
@@ -272,7 +272,7 @@ func (c *JobCluster) LeaderRank(d *base.Descriptor, id base.StoreID) (rank leadr
 	return rank
 }
 
-// newPicker returns the planner's picker, which must be used under the lock of the View. It returns nil if this node has
+// newPicker returns the planner's picker, which must be used under the lock of the DriverView. It returns nil if this node has
 // never been the meta leader.
 func (c *JobCluster) newPicker() (picker *plan.Picker) {
 	c.View.Read(func(v *plan.ClusterView) {

@@ -69,7 +69,7 @@ func (m *driverMetrics) idle() {
 	}
 }
 
-// round updates the metrics after a round. The caller holds the lock of the View.
+// round updates the metrics after a round. The caller holds the lock of the DriverView.
 func (m *driverMetrics) round(v *plan.ClusterView, st *driverState, r *plan.Round) {
 	m.driving.Set(1)
 	m.rounds.Inc()

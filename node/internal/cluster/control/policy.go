@@ -42,7 +42,7 @@ type Policy struct {
 	node    NodeSettings
 	balance placement.Balance
 	growth  plan.Growth    // of this node's driver; the zero value on other nodes
-	forPlan *rules.Planner // Placing(Set) in the planner's form; use it only under the lock of the View
+	forPlan *rules.Planner // Placing(Set) in the planner's form; use it only under the lock of the DriverView
 	members []plan.Member
 	room    MetaRoom
 }
@@ -233,7 +233,7 @@ func (p *Policy) limits() placement.BalanceLimits {
 	return p.balance.BalanceLimits.Or(own)
 }
 
-// PlanConfig returns the planner's configuration. Use its Rules only under the lock of the View.
+// PlanConfig returns the planner's configuration. Use its Rules only under the lock of the DriverView.
 func (p *Policy) PlanConfig() plan.Config {
 	l := p.limits()
 	own := p.node.Split.WithDefaults()

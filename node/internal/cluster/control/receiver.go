@@ -235,7 +235,7 @@ func (r *Reports) Nodes(ctx context.Context) ([]placement.Node, error) {
 	return nodes, nil
 }
 
-// UpdateMembers copies the node records and the drain modes from the meta shard into the View.
+// UpdateMembers copies the node records and the drain modes from the meta shard into the DriverView.
 func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	records, err := r.Nodes(ctx)
 	if err != nil {

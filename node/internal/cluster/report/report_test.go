@@ -112,7 +112,7 @@ func TestAFollowerCountsAsSilentAfterSeveralLooks(t *testing.T) {
 		t.Errorf("silent %v, behind %v", silent, behind)
 	}
 	if silent, behind := look(true, 0); len(silent)+len(behind) > 0 || len(f.known) > 0 {
-		t.Errorf("after an answer: silent %v, behind %v", silent, behind)
+		t.Errorf("after a response: silent %v, behind %v", silent, behind)
 	}
 }
 
@@ -285,9 +285,9 @@ func TestAReportWithoutAResponseIsSentAgain(t *testing.T) {
 		}
 	}
 	if req := report(true); len(req.Replicas) != 0 {
-		t.Fatalf("told again after the answer: %v", req)
+		t.Fatalf("told again after the response: %v", req)
 	}
-	// A replica that came and went within reports without an answer.
+	// A replica that came and went within reports without a response.
 	s.sums[3], s.news = shard.Summary{Shard: 3, Replica: 3, Desc: descOn(3, 1, 2)}, map[base.ShardID]bool{3: true}
 	report(false)
 	delete(s.sums, 3)

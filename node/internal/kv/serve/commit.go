@@ -20,7 +20,7 @@ import (
 
 const (
 	defaultClaim = time.Second
-	// scanTokenBytes is the part of an answer to a Scan that is kept for its token.
+	// scanTokenBytes is the part of a response to a Scan that is kept for its token.
 	scanTokenBytes = 1 << 20
 )
 
@@ -117,7 +117,7 @@ func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Comm
 	return resp, nil
 }
 
-// commitFailed tells a read that is no longer true from a check of the caller's, which another run would not mend.
+// commitFailed tells a read that is no longer true from a check of the caller's, which another run would not fix.
 func commitFailed(reads router.ReadSet, resp *wire.Response) error {
 	f := wire.FailureOf(resp.Payload)
 	i := int(f.Step)

@@ -9,7 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// readNow is the fast path of Get. It answers the Gets of a frame that need not wait for anything, and sends the answers. It returns
+// readNow is the fast path of Get. It answers the Gets of a frame that need not wait for anything, and sends the responses. It returns
 // how many operations are left. Once in each traceInterval, it times the first Get of a frame.
 func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error) {
 	var buf []byte
@@ -22,7 +22,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 			continue
 		}
 		if buf == nil {
-			buf = st.rowBuffer(2 * responseFrame) // the last answer may reach over the cut
+			buf = st.rowBuffer(2 * responseFrame) // the last response may reach over the cut
 		}
 		at, timed := len(buf), sampleDue
 		if timed {
@@ -60,7 +60,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 	return left, nil
 }
 
-// readInto runs a Get that may run now, and appends its answer.
+// readInto runs a Get that may run now, and appends its response.
 func (st *opStream) readInto(op *wire.Op, buf []byte) []byte {
 	at := len(buf)
 	buf = st.shown(st.store.Read(op, buf), at)
@@ -72,22 +72,22 @@ func (st *opStream) readInto(op *wire.Op, buf []byte) []byte {
 // read, and one that outgrows its pooled buffer gets new memory, which costs about as much as the rest of its Get.
 func (st *opStream) rowBuffer(n int) []byte { return rpc.GetBuffer(max(n, int(st.lastRow.Load()))) }
 
-// noteRow takes the size of the answer to a Get. Small rows write nothing, so they share no cache line between processors.
+// noteRow takes the size of the response to a Get. Small rows write nothing, so they share no cache line between processors.
 func (st *opStream) noteRow(bytes int) {
 	if n := int64(bytes); max(n, st.lastRow.Load()) > getBuffer {
 		st.lastRow.Store(n)
 	}
 }
 
-// shown has the guard look at an answer that the store has encoded itself, from at on: if the shard has changed since the
-// client looked it up, the answer has the descriptors of others.
+// shown has the authorizer look at a response that the store has encoded itself, from at on: if the shard has changed since the
+// client looked it up, the response has the descriptors of others.
 func (st *opStream) shown(buf []byte, at int) []byte {
 	if st.authorizer == nil || len(buf)-at < wire.ResponseHeaderSize || wire.CodeOf(buf[at:]) != wire.EpochMismatch {
 		return buf
 	}
 	var resp wire.Response
 	if _, err := wire.DecodeResponse(buf[at:], &resp); err != nil {
-		return buf[:at] // the store encodes no such answer
+		return buf[:at] // the store encodes no such response
 	}
 	st.authorizer.Redact(&resp)
 	return resp.Append(buf[:at])
@@ -103,9 +103,9 @@ const (
 	slowGet = 100 * time.Microsecond
 	// streamGetters bounds the Gets of one stream that run at the same time.
 	streamGetters = 16
-	// unsentGets is how many bytes of their answers may wait for the answer loop before no further Get starts.
+	// unsentGets is how many bytes of their responses may wait for the response loop before no further Get starts.
 	unsentGets = 4 * responseFrame
-	// getBuffer is the first size of a buffer for the answer to one Get, in bytes.
+	// getBuffer is the first size of a buffer for the response to one Get, in bytes.
 	getBuffer = 4 << 10
 )
 
@@ -134,11 +134,11 @@ func (c *coldness) note(took time.Duration) {
 type getQueue struct {
 	waiting []uint64 // slots
 	running int      // goroutines
-	unsent  int      // bytes of answers in done
-	large   int      // answers that the answer loop has yet to take, and that count as a page
+	unsent  int      // bytes of responses in done
+	large   int      // responses that the response loop has yet to take, and that count as a page
 }
 
-// queueGetLocked takes a Get that may run now, unless the answer loop is to run it.
+// queueGetLocked takes a Get that may run now, unless the response loop is to run it.
 func (st *opStream) queueGetLocked(f *finished) bool {
 	if f.encoded != nil || f.response.Code != wire.OK || !st.srv.gets.cold.Load() || st.mu.dead || st.mu.slots[f.slot].op.Code != wire.OpGet {
 		return false
@@ -182,7 +182,7 @@ func (st *opStream) runGets() {
 	srv.pages.Add(-1)
 }
 
-// runGet returns the whole answer. A Get that nobody waits for any more leaves the disk to the others.
+// runGet returns the whole response. A Get that nobody waits for any more leaves the disk to the others.
 func (st *opStream) runGet(op *wire.Op, until time.Duration) (response []byte, took time.Duration) {
 	srv, buf := st.srv, st.rowBuffer(getBuffer)
 	from := srv.cfg.Clock.Boot()
@@ -197,7 +197,7 @@ func (st *opStream) runGet(op *wire.Op, until time.Duration) (response []byte, t
 	return buf, took
 }
 
-// releaseGetsLocked gives back the pages of so many large answers.
+// releaseGetsLocked gives back the pages of so many large responses.
 func (st *opStream) releaseGetsLocked(n int) {
 	st.mu.gets.large -= n
 	st.srv.pages.Add(-int64(n))

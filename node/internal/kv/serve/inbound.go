@@ -39,7 +39,7 @@ type parsed struct {
 	raw     []byte
 	refused string // why it is answered Invalid, "" if it is fine
 	denied  bool   // refused because the client may not do it
-	guarded bool   // it has to pass the fence before it runs
+	guarded bool   // it has to pass the row guard before it runs
 	done    bool   // answered already
 	over    bool   // refused because the client asks too much at once
 }

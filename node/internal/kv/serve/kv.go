@@ -24,7 +24,7 @@ import (
 
 const (
 	maxMultiGet = 1024
-	// maxReply is where an answer to MultiGet is refused that is not paged, in bytes of keys and values.
+	// maxReply is where a response to MultiGet is refused that is not paged, in bytes of keys and values.
 	maxReply    = 32 << 20
 	scanRows    = 1000
 	maxScanRows = 100_000
@@ -127,7 +127,7 @@ func (k *kvService) Get(ctx context.Context, req *pb.GetRequest) (*pb.GetRespons
 	return resp, nil
 }
 
-// get reads a routing key. The stamps are valid if the options have track.
+// get reads a routing key. The timestamps are valid if the options have track.
 func (k *kvService) get(ctx context.Context, key []byte, mode router.ReadMode, o *pb.ReadOptions) (resp wire.Response, s wire.Timestamps, _ error) {
 	if len(o.GetStateToken()) == 0 && !o.GetTrack() {
 		op := wire.Op{Code: wire.OpGet, Key: key}
@@ -379,14 +379,14 @@ func collectRows(ctx context.Context, rows iter.Seq2[wire.Row, error], o router.
 	return resp, nil
 }
 
-// pageBytes bounds the encoded rows of one answer. gRPC clients of all languages accept 4 MiB by default, and the message
+// pageBytes bounds the encoded rows of one response. gRPC clients of all languages accept 4 MiB by default, and the message
 // also contains the key of the next page, and a state token with up to four more.
 const pageBytes = 4<<20 - 5*base.MaxKeySize - 1<<10
 
-// page counts the encoded rows of an answer.
+// page counts the encoded rows of a response.
 type page struct{ bytes int }
 
-// fits takes a row in, unless the answer would grow over pageBytes. The first one always fits.
+// fits takes a row in, unless the response would grow over pageBytes. The first one always fits.
 func (p *page) fits(r *pb.Row) bool { return p.take(rowSize(r)) }
 
 // rowSize includes the row's tag and length.

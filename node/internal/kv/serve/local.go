@@ -217,7 +217,7 @@ func (q *readQueue) work() {
 	q.mu.Unlock()
 }
 
-// IndexAsker asks leaders on other nodes for the read indexes of local followers. It sends the questions as operations on
+// IndexAsker asks leaders on other nodes for the read indexes of local followers. It sends the requests as operations on
 // the batched stream to the node. They share frames, the queue of the stream bounds them, and a hanging node is noticed.
 type IndexAsker struct {
 	Mux     *mux.Mux
@@ -242,7 +242,7 @@ func (a *IndexAsker) AskTimestamp(to base.StoreID, timeout time.Duration, done f
 	a.Mux.Send(context.Background(), to, &op, done)
 }
 
-// wrongIndexTarget says why a question for a read index is not meant for this node, "" if it is. Another node, even one of
+// wrongIndexTarget says why a request for a read index is not meant for this node, "" if it is. Another node, even one of
 // another cluster, may have taken over an address. Its read index would prove nothing.
 func (m *Member) wrongIndexTarget(op *wire.Op) string {
 	if op.Arg == uint64(m.Node) && string(op.Value) == string(m.Cluster[:]) {

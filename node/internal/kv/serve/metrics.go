@@ -111,7 +111,7 @@ func newLatencies(f promutil.Factory) *latencies {
 	return l
 }
 
-// followed is a traced request whose answer waits to be sent.
+// followed is a traced request whose response waits to be sent.
 type followed struct {
 	trace *shard.Trace
 	write bool
@@ -143,7 +143,7 @@ func (st *opStream) follow(in *inbound, now time.Duration) {
 // getSample holds the times of a Get that was answered at once. ended is 0 if the frame has no sample.
 type getSample struct{ arrived, began, ended time.Duration }
 
-// recordGet records a sampled Get once the answers of its frame have left.
+// recordGet records a sampled Get once the responses of its frame have left.
 func (st *opStream) recordGet(s getSample) {
 	now, of := st.clock.Boot(), &st.srv.metrics.latency.reads
 	of[shard.StageQueue].Observe((s.began - s.arrived).Seconds())
@@ -153,7 +153,7 @@ func (st *opStream) recordGet(s getSample) {
 	st.meter().Sample(traffic.Read, now-s.arrived)
 }
 
-// left records the followed requests whose answers have just been sent.
+// left records the followed requests whose responses have just been sent.
 func (l *latencies) left(all []followed, now time.Duration, meter *traffic.Meter) {
 	for i := range all {
 		f := &all[i]

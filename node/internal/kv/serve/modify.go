@@ -62,7 +62,7 @@ func batchFailed(ctx context.Context, r *router.Router, op *wire.Op, resp *wire.
 
 func unixMillis(expiry uint64) int64 { return wire.TimeOf(expiry).UnixMilli() }
 
-// cutExpiry takes the expiry off the answer of a Get that has asked for it.
+// cutExpiry takes the expiry off the response of a Get that has asked for it.
 func cutExpiry(resp *wire.Response, asked bool) int64 {
 	if !asked {
 		return 0

@@ -48,7 +48,7 @@ func (k *kvService) MultiGet(ctx context.Context, req *pb.MultiGetRequest) (*pb.
 	return resp, nil
 }
 
-// multiGet reads keys in parts of about the size of an answer. The memory has no room for a thousand large values for
+// multiGet reads keys in parts of about the size of a response. The memory has no room for a thousand large values for
 // each of many callers.
 type multiGet struct {
 	r     *router.Router

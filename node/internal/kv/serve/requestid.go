@@ -32,7 +32,7 @@ func checkRequestID(id string) error {
 	return nil
 }
 
-// run runs an operation with the request id of its call, which may be empty. A failed condition is an answer, not an error.
+// run runs an operation with the request id of its call, which may be empty. A failed condition is a response, not an error.
 func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (wire.Response, error) {
 	if id == "" {
 		resp, err := m.Router.Do(ctx, op)

@@ -40,7 +40,7 @@ func newResponseBudget(bytes int64, gone func(string, time.Duration) bool) *resp
 
 type principalKey struct{}
 
-// WithPrincipal names the principal of a call. The answer takes its share of the memory, and the request id is its own.
+// WithPrincipal names the principal of a call. The response takes its share of the memory, and the request id is its own.
 func WithPrincipal(ctx context.Context, name string) context.Context {
 	return context.WithValue(ctx, principalKey{}, name)
 }
@@ -61,9 +61,9 @@ type heldResponse struct {
 	principal string
 	most      int64 // what the read reserves before it has a result
 	isScan    bool
-	slow      *time.Timer // calls park
+	slow      *time.Timer // calls yield
 
-	// Until arrived is set, mu guards the reservations against park. Afterwards only the read uses them.
+	// Until arrived is set, mu guards the reservations against yield. Afterwards only the read uses them.
 	mu               sync.Mutex
 	arrived, yielded bool
 	memory, scan     budget.Reservation
@@ -117,7 +117,7 @@ func (h *heldResponse) yield() {
 	}
 }
 
-// stopYielding keeps the read from being parked from now on, and reports whether it was parked.
+// stopYielding keeps the read from yielding from now on, and reports whether it has yielded.
 func (h *heldResponse) stopYielding() (yielded bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -128,8 +128,8 @@ func (h *heldResponse) stopYielding() (yielded bool) {
 	return yielded
 }
 
-// resultArrived marks that the first part of a response is there. A parked read first waits for memory again. h is nil if the call
-// is not bounded.
+// resultArrived marks that the first part of a response is there. A read that has yielded first waits for memory again. h is nil if the
+// call is not bounded.
 func (h *heldResponse) resultArrived(ctx context.Context) error {
 	if h == nil || !h.stopYielding() {
 		return nil
@@ -148,7 +148,7 @@ func (h *heldResponse) release() {
 	h.scan.Release()
 }
 
-// largestResponse returns how much a read may use: the rows of its answer, and the encoded message.
+// largestResponse returns how much a read may use: the rows of its response, and the encoded message.
 func largestResponse(method string) int64 {
 	switch method {
 	case pb.KVService_Get_FullMethodName:

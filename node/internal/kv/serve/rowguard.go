@@ -9,7 +9,7 @@ import (
 )
 
 // An operation of a client enters a node in one of two places: on a stream, or from a unary call through the node's router. Both
-// pass it to the client's Fence if it has keys below base.KeyspaceRoot. All other operations pay only for that comparison.
+// pass it to the client's RowGuard if it has keys below base.KeyspaceRoot. All other operations pay only for that comparison.
 
 // RowGuard keeps one client away from the rows of keyspaces. Its methods may read rows, and may be called at the same time.
 type RowGuard interface {
@@ -27,7 +27,7 @@ func WithRowGuard(ctx context.Context, f RowGuard) context.Context {
 	return context.WithValue(ctx, rowGuardKey{}, f)
 }
 
-// rowGuardOf returns the fence that an operation of the node's router has to pass, or nil.
+// rowGuardOf returns the row guard that an operation of the node's router has to pass, or nil.
 func rowGuardOf(ctx context.Context, op *wire.Op) RowGuard {
 	if !op.MeetsKeyspaceRoot() {
 		return nil
@@ -36,12 +36,12 @@ func rowGuardOf(ctx context.Context, op *wire.Op) RowGuard {
 	return f
 }
 
-// rowGuardContext returns the context for the reads of a Fence, which must not pass the fence themselves.
+// rowGuardContext returns the context for the reads of a RowGuard, which must not pass the row guard themselves.
 func rowGuardContext(ctx context.Context, op *wire.Op) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(WithRowGuard(ctx, nil), timeoutOf(op))
 }
 
-// admit passes an operation to a fence. If it may run, the result replaces done for the changed operation. Otherwise admit has
+// admit passes an operation to a RowGuard. If it may run, the result replaces done for the changed operation. Otherwise admit has
 // called done, and returns nil.
 func admit(ctx context.Context, f RowGuard, op *wire.Op, done doneFunc) doneFunc {
 	ctx, cancel := rowGuardContext(ctx, op)
@@ -71,7 +71,7 @@ func mayShowKeyspaces(resp *wire.Response) bool {
 	return resp.Code == wire.OK && bytes.Contains(resp.Payload, []byte(base.KeyspaceRoot))
 }
 
-// filter passes a page of a scan through a fence.
+// filter passes a page of a scan through a RowGuard.
 func filter(ctx context.Context, f RowGuard, op *wire.Op, page wire.Response) wire.Response {
 	ctx, cancel := rowGuardContext(ctx, op)
 	defer cancel()
@@ -98,7 +98,7 @@ func (l *Sender) sendGuarded(ctx context.Context, f RowGuard, to base.StoreID, o
 	})
 }
 
-// submitGuarded submits an operation of a stream once the fence has admitted it. It does not wait for that.
+// submitGuarded submits an operation of a stream once the row guard has admitted it. It does not wait for that.
 func (st *opStream) submitGuarded(op wire.Op, to reply) {
 	st.srv.readers.Go(func() {
 		done := admit(st.s.Context(), st.rowGuard, &op, func(resp wire.Response, _ error) { st.Complete(to.id, resp) })

@@ -17,7 +17,7 @@ import (
 )
 
 // Scans. Queue: a confirmed scan waits in the node's scanqueue.Queue, and holds no memory meanwhile. Read: in its turn, it reads one
-// page, whose work is bounded. Finish: the page passes the fence after the turn, because the fence may wait for other shards.
+// page, whose work is bounded. Finish: the page passes the row guard after the turn, because the row guard may wait for other shards.
 
 // maxPageBuffer bounds the first size of a buffer for a page.
 const maxPageBuffer = 256 << 10

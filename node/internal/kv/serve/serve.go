@@ -13,7 +13,7 @@
 //	token.go      the read tokens and claims that callers keep between the calls of a transaction
 //	responses.go    the memory limit for responses to unary reads
 //	local.go      receives the operations of the node's own router
-//	rowguard.go      passes operations that may meet the rows of keyspaces to the client's Fence
+//	rowguard.go      passes operations that may meet the rows of keyspaces to the client's Row guard
 //	priority.go   how callers ask for low priority
 //	share.go      per-client limits on bytes in flight and requests per second
 //	metrics.go    counts operations, and times the stages of sampled operations
@@ -47,7 +47,7 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node requests are served, and what they may take. All fields but Tracer, Traffic and Fence are required.
+// Config says for which node requests are served, and what they may take. All fields but Tracer, Traffic and RowGuard are required.
 type Config struct {
 	// Member returns what requests are served with, or the status with which they are refused as long as the node is no
 	// member.
@@ -66,7 +66,7 @@ type Config struct {
 	// Account returns what counts the operations of a client's stream and bounds them, nil if nothing does.
 	Account func(stream context.Context) *quota.Account
 
-	// StreamOps bounds the operations of one stream that have no answer yet, StreamBytes their bytes. More are answered
+	// StreamOps bounds the operations of one stream that have no response yet, StreamBytes their bytes. More are answered
 	// Busy.
 	StreamOps, StreamBytes int
 	// ScanWorkers bounds the pages of each class of scans that are read at the same time.
@@ -77,7 +77,7 @@ type Config struct {
 	NoAdmission bool
 	// Pages bounds the pages of scans that all streams hold together, beyond one each.
 	Pages int64
-	// ResponseBytes bounds the answers to unary reads together, until clients have read them.
+	// ResponseBytes bounds the responses to unary reads together, until clients have read them.
 	ResponseBytes int64
 	// FirstKeys is how many keys a MultiGet reads before it knows how large the values are, at most FirstKeys.
 	FirstKeys int
@@ -161,7 +161,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	rpcserver.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil}.Register(r)
 }
 
-// Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their answers.
+// Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their responses.
 func (s *Server) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	s.calls.enter()
 	defer s.calls.leave()
@@ -192,7 +192,7 @@ func (s *Server) Wait() { s.readers.Wait() }
 // Pages returns how many pages the streams hold now.
 func (s *Server) Pages() int64 { return s.pages.Load() }
 
-// ResponseBytes returns how many bytes the answers to unary reads take now.
+// ResponseBytes returns how many bytes the responses to unary reads take now.
 func (s *Server) ResponseBytes() int64 { return s.responses.all.Used() }
 
 // calls counts the unary calls and operation streams, for which a graceful stop waits. It leaves out the raft streams of
@@ -235,11 +235,11 @@ func (c *calls) wait() <-chan struct{} {
 type Authorizer interface {
 	// Denied says why the client may not do an operation, "" if it may. The operation is valid.
 	Denied(op *wire.Op) string
-	// Redact takes out of an answer what the client may not know.
+	// Redact takes out of a response what the client may not know.
 	Redact(resp *wire.Response)
 }
 
-// deny marks the operations of a frame that the client may not do, and those that have to pass the fence before they run.
+// deny marks the operations of a frame that the client may not do, and those that have to pass the row guard before they run.
 func (st *opStream) deny(in *inbound) {
 	if st.authorizer == nil {
 		return

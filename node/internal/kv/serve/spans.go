@@ -26,7 +26,7 @@ import (
 )
 
 // Tracer samples requests and makes their OpenTelemetry spans. The store only notes times in a shard.Trace. The spans are
-// made from those after the answer has left, so no worker of the store runs the SDK.
+// made from those after the response has left, so no worker of the store runs the SDK.
 type Tracer struct {
 	tracer  trace.Tracer
 	clock   clock.Clock
@@ -138,7 +138,7 @@ func (l *Sender) traceLocal(op *wire.Op, done func(wire.Response, error)) (*shar
 	}
 }
 
-// streamSpans traces the sampled operations of one stream. It finds their outcomes in the frames of answers, so the many
+// streamSpans traces the sampled operations of one stream. It finds their outcomes in the frames of responses, so the many
 // ways in which a stream answers need not know about tracing.
 type streamSpans struct {
 	tracer *Tracer
@@ -210,7 +210,7 @@ func (s *streamSpans) follow(in *inbound) {
 	}
 }
 
-// endedBy returns the sampled operations that a frame of answers ends.
+// endedBy returns the sampled operations that a frame of responses ends.
 func (s *streamSpans) endedBy(frame []byte) (ended []*tracedOp) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -218,7 +218,7 @@ func (s *streamSpans) endedBy(frame []byte) (ended []*tracedOp) {
 		var resp wire.Response
 		var err error
 		if frame, err = wire.DecodeResponse(frame, &resp); err != nil {
-			break // the node encodes no such answer
+			break // the node encodes no such response
 		}
 		if o := s.mu.open[resp.Req]; o != nil {
 			delete(s.mu.open, resp.Req)
@@ -235,7 +235,7 @@ func (s *streamSpans) record(ended []*tracedOp) {
 	}
 }
 
-// close records how far the operations have come that the stream leaves without an answer.
+// close records how far the operations have come that the stream leaves without a response.
 func (s *streamSpans) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -23,11 +23,11 @@ import (
 )
 
 const (
-	// responseFrame is where a frame of answers is cut while more are pending, in bytes.
+	// responseFrame is where a frame of responses is cut while more are pending, in bytes.
 	responseFrame = 64 << 10
 	// streamScans bounds the scans of one stream that run or whose pages wait to be sent, since each holds a page.
 	streamScans = 8
-	// noSlot marks an answer to an operation that took no slot.
+	// noSlot marks a response to an operation that took no slot.
 	noSlot = ^uint64(0)
 )
 
@@ -36,13 +36,13 @@ const (
 //	reader     frame -> validated operations -> Gets that need no one else are answered at once (Store.ReadNow), in one frame
 //	           the rest is one submission for each frame (submit.go)
 //	Complete   (store workers) -> done
-//	answers    done -> frame; confirmed Gets run here, Scans in the node's scan queue; sent at 64 KiB or when nothing
+//	responses    done -> frame; confirmed Gets run here, Scans in the node's scan queue; sent at 64 KiB or when nothing
 //	           is pending
 //
 // While Gets wait for the disk, neither loop runs them (gets.go).
 //
 // Every operation in flight holds a slot. The slots bound what a stream may have open, whatever request ids the other
-// side uses. The answer loop runs in the gRPC handler of the stream, because only its return ends the stream.
+// side uses. The response loop runs in the gRPC handler of the stream, because only its return ends the stream.
 type opStream struct {
 	backend
 	srv        *Server
@@ -53,7 +53,7 @@ type opStream struct {
 	share      *quota.Account
 	s          *rpc.Stream
 	wake       chan struct{} // capacity 1
-	taken      chan struct{} // capacity 1: the answer loop has taken what was done
+	taken      chan struct{} // capacity 1: the response loop has taken what was done
 	sent       prometheus.Counter
 	spans      *streamSpans // nil: tracing is off
 	// reading is set while the reader answers operations itself: the stream must not end meanwhile.
@@ -74,12 +74,12 @@ type opStream struct {
 		low     struct{ open, bytes int } // the part of both that low-priority operations take
 		done    []finished
 		gets    getQueue
-		direct  int   // of done: answers without a slot
+		direct  int   // of done: responses without a slot
 		readErr error // set once the reader has ended
 		dead    bool  // nothing can be sent any more
 	}
 
-	responses struct { // owned by the answer loop
+	responses struct { // owned by the response loop
 		buf      []byte
 		batch    []finished
 		released []uint64
@@ -95,11 +95,11 @@ type slot struct {
 	again bool // the read has waited for a lock or an expired row
 }
 
-// finished is an operation that has its answer, or a read that may now run (OK with encoded nil).
+// finished is an operation that has its response, or a read that may now run (OK with encoded nil).
 type finished struct {
 	slot     uint64
 	response wire.Response
-	encoded  []byte        // the whole answer of a read that has run elsewhere
+	encoded  []byte        // the whole response of a read that has run elsewhere
 	took     time.Duration // the look-up of such a Get
 }
 
@@ -196,7 +196,7 @@ func (st *opStream) read() error {
 }
 
 // awaitTaken stops the reader while too many refusals wait to be sent. Refusals hold no slot, so a client that sends
-// nonsense and reads no answers could otherwise fill the memory. The flow control of gRPC then stops the client.
+// nonsense and reads no responses could otherwise fill the memory. The flow control of gRPC then stops the client.
 func (st *opStream) awaitTaken() error {
 	for {
 		st.mu.Lock()
@@ -213,7 +213,7 @@ func (st *opStream) awaitTaken() error {
 	}
 }
 
-// send sends a frame of answers, which is the transport's from then on.
+// send sends a frame of responses, which is the transport's from then on.
 func (st *opStream) send(buf []byte) error {
 	if st.spans != nil {
 		ended := st.spans.endedBy(buf)
@@ -319,7 +319,7 @@ func (st *opStream) fullLocked(p *parsed) bool {
 // busyBackoffMS is the pause that a refused client is asked for.
 const busyBackoffMS = 20
 
-// directLocked queues the answer to an operation that has taken no slot, and counts it under a reason.
+// directLocked queues the response to an operation that has taken no slot, and counts it under a reason.
 func (st *opStream) directLocked(reason string, resp wire.Response) {
 	st.mu.done = append(st.mu.done, finished{slot: noSlot, response: resp})
 	st.srv.metrics.refused.WithLabelValues(reason).Inc()
@@ -367,7 +367,7 @@ func (st *opStream) push(f finished) {
 	}
 }
 
-// sendResponses is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
+// sendResponses is the response loop. It returns when the stream is broken. It also returns when everything is answered and the
 // other side has closed the stream, or the node drains.
 func (st *opStream) sendResponses() error {
 	ctx, drain := st.s.Context(), st.srv.cfg.Drain
@@ -395,7 +395,7 @@ func (st *opStream) sendResponses() error {
 	}
 }
 
-// take hands finished operations to the answer loop, and frees the slots of those that it has answered.
+// take hands finished operations to the response loop, and frees the slots of those that it has answered.
 func (st *opStream) take() bool {
 	a := &st.responses
 	clear(a.batch)
@@ -455,7 +455,7 @@ func (st *opStream) abandon() {
 	st.share.Hold(-int64(st.mu.bytes))
 }
 
-// encode turns one batch of finished operations into answers.
+// encode turns one batch of finished operations into responses.
 func (st *opStream) encode() error {
 	a := &st.responses
 	for i := range a.batch {
@@ -538,15 +538,15 @@ func (st *opStream) awaitLocks(id uint64, response []byte) {
 	st.store.AwaitLocks(&op, &resp, readRequest(&op, reply{waiter: st, id: id, deadline: until}))
 }
 
-// buffer returns the answer buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
+// buffer returns the response buffer, a new one with a frame's worth of room or enough for n bytes if there is none.
 func (st *opStream) buffer(n int) []byte {
 	if st.responses.buf == nil {
-		return rpc.GetBuffer(max(2*responseFrame, n)) // the last answer may reach over the cut
+		return rpc.GetBuffer(max(2*responseFrame, n)) // the last response may reach over the cut
 	}
 	return st.responses.buf
 }
 
-// appendEncoded returns the answer buffer with an answer whose own buffer it takes over. One that fills a frame is sent without a copy.
+// appendEncoded returns the response buffer with a response whose own buffer it takes over. One that fills a frame is sent without a copy.
 func (st *opStream) appendEncoded(response []byte) []byte {
 	if st.responses.buf == nil && len(response) >= responseFrame {
 		return response

@@ -12,7 +12,7 @@ import (
 )
 
 // Every operation reaches the store through this file, whether it came on a stream or from the node's own router, and whether or not
-// it has passed a Fence. Add: a submission sorts operations by kind. Submit: the store gets all writes in one call and all reads in
+// it has passed a Row guard. Add: a submission sorts operations by kind. Submit: the store gets all writes in one call and all reads in
 // another, and the coordinator gets the batches over several shards. Complete: the waiter of a write gets its result. The waiter of
 // a read gets OK once the read may run, and then runs it, because a worker of the store must not wait for the disk.
 

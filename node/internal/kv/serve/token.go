@@ -13,7 +13,7 @@ import (
 
 // A token is what the caller of a unary transaction keeps in place of the node:
 //
-//	u8 kind | reads x { condition as a step of a batch | u64 stamp before the read } | u32 CRC-32 of all that
+//	u8 kind | reads x { condition as a step of a batch | u64 timestamp before the read } | u32 CRC-32 of all that
 //
 // A claim lists one key of each shard in the same way, with its owner as the version.
 //

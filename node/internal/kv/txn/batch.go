@@ -38,42 +38,42 @@ type batch struct {
 	stalls        int    // attempts that have waited too long
 	claimsCounter bool   // the claim includes a counter
 
-	recoveryTimeout time.Duration // of the next try
-	// startsTTL says that a step has a TTL, which begins at the Prepare of its part. No Prepare of such a batch may wait for
-	// a lock, or the TTLs of the other parts would run meanwhile. The batch waits with a claim instead.
+	recoveryTimeout time.Duration // of the next attempt
+	// startsTTL says that a step has a TTL, which begins at the Prepare of its participant. No Prepare of such a batch may wait for
+	// a lock, or the TTLs of the other participants would run meanwhile. The batch waits with a claim instead.
 	startsTTL bool
-	// unsure says that a try was found "not prepared" by a Seal. That is also the answer once recovery has committed the try
+	// unsure says that an attempt was found "not prepared" by a Seal. That is also the response once recovery has committed the attempt
 	// and all shards have forgotten it. Only the session can tell the two apart (A5).
 	unsure bool
 }
 
-// attempt is one try at a batch, under a name of its own. Its parts never change (T2).
+// attempt is one try at a batch, under a name of its own. Its participants never change (T2).
 type attempt struct {
 	id      wire.TxnID
 	began   time.Duration
 	pieces  []router.Piece
-	spans   []wire.Span // of all parts
-	locked  []wire.Span // of the parts that are prepared, or may be
-	unknown []int       // parts whose Prepare has no answer
-	version uint64      // highest stamp of a Prepare
+	spans   []wire.Span // of all participants
+	locked  []wire.Span // of the participants that are prepared, or may be
+	unknown []int       // participants whose Prepare has no response
+	version uint64      // highest timestamp of a Prepare
 
 	outcome  outcome
-	response wire.Response // for the client, unless another try follows
+	response wire.Response // for the client, unless another attempt follows
 }
 
-// outcome is what a try has come to. Of the outcomes of its parts, the last one in this list counts.
+// outcome is what an attempt has come to. Of the outcomes of its participants, the last one in this list counts.
 type outcome uint8
 
 const (
 	committed        outcome = iota
-	locked                   // a part has to wait, for a lock or a leader
+	locked                   // a participant has to wait, for a lock or a leader
 	drained                  // a read snapshot keeps stamped puts out for a moment (C7)
 	recut                    // a shard was split
-	sealed                   // the try has taken too long
-	failed                   // a shard could not serve its part, or refuses it for good
+	sealed                   // the attempt has taken too long
+	failed                   // a shard could not serve its participant, or refuses it for good
 	conflict                 // a condition does not hold
-	primaryResponded         // the head has answered for the session
-	undecided                // the try may have happened; recovery will end it
+	primaryResponded         // the primary has answered for the session
+	undecided                // the attempt may have happened; recovery will end it
 )
 
 // retryable reports whether another attempt may succeed.
@@ -83,7 +83,7 @@ func (o outcome) String() string {
 	return [...]string{"committed", "locked", "drained", "split", "sealed", "failed", "conflict", "repeated", "undecided"}[o]
 }
 
-// The patience of a first try grows with the batch, and doubles whenever a try was sealed: a slow batch must not die of
+// The recovery timeout of a first attempt grows with the batch, and doubles whenever an attempt was sealed: a slow batch must not die of
 // being looked at.
 const (
 	baseRecoveryTimeout   = time.Second
@@ -99,7 +99,7 @@ const maxConflicts = 3
 // time for a pause of its own. The batch would then spin until its deadline.
 const retryPause = time.Millisecond
 
-// run tries the batch until it has an answer, and then releases its locks.
+// run tries the batch until it has a response, and then releases its locks.
 func (b *batch) run(timeout time.Duration, done func(wire.Response)) {
 	ctx, cancel := context.WithTimeout(b.c.ctx, timeout)
 	defer cancel()
@@ -131,7 +131,7 @@ func (b *batch) run(timeout time.Duration, done func(wire.Response)) {
 	b.finish(a)
 }
 
-// shortcut returns the answer to a batch, or nil if it needs a two-phase commit of its own.
+// shortcut returns the response to a batch, or nil if it needs a two-phase commit of its own.
 func (b *batch) shortcut(ctx context.Context) *wire.Response {
 	switch {
 	case b.op.IsAnchored():
@@ -186,8 +186,8 @@ func (b *batch) unclaim(ctx context.Context) {
 	b.claim.Keys, b.claimsCounter = nil, false
 }
 
-// finish ends the last try after the client has its answer. The client's deadline does not apply: it may be the very reason
-// why the try is undecided, and recovery would leave the keys locked for the try's whole patience.
+// finish ends the last attempt after the client has its response. The client's deadline does not apply: it may be the very reason
+// why the attempt is undecided, and recovery would leave the keys locked for the attempt's whole recovery timeout.
 func (b *batch) finish(a *attempt) {
 	if a.outcome == undecided {
 		ctx, cancel := context.WithTimeout(b.c.ctx, resolveTimeout)
@@ -200,7 +200,7 @@ func (b *batch) finish(a *attempt) {
 	b.release(ctx, a)
 }
 
-// response returns what the client is told after the last try.
+// response returns what the client is told after the last attempt.
 func (b *batch) response(ctx context.Context, a *attempt) wire.Response {
 	resp := a.response
 	if a.outcome == conflict && b.op.HasSession() && (b.unsure || b.op.Flags&wire.FlagResent != 0 || b.op.HasRequestID()) {
@@ -225,7 +225,7 @@ func (b *batch) response(ctx context.Context, a *attempt) wire.Response {
 	return resp
 }
 
-// release ends a try that is decided. What it cannot reach is left to recovery.
+// release ends an attempt that is decided. What it cannot reach is left to recovery.
 func (b *batch) release(ctx context.Context, a *attempt) {
 	if a.outcome == undecided || len(a.locked) == 0 {
 		return
@@ -261,7 +261,7 @@ func (b *batch) abortUnknown(ctx context.Context, a *attempt) error {
 	return b.c.resolve(ctx, a.id, late, 0)
 }
 
-// attempt cuts the batch and prepares its parts.
+// attempt divides the batch and prepares its participants.
 func (b *batch) attempt(ctx context.Context) *attempt {
 	a, stepsAside := &attempt{}, b.blocked != nil
 	if stepsAside {
@@ -293,7 +293,7 @@ func (b *batch) attempt(ctx context.Context) *attempt {
 	return a
 }
 
-// decide finds the outcome of a try whose parts are all prepared, except that some Prepares have no answer.
+// decide finds the outcome of an attempt whose participants are all prepared, except that some Prepares have no response.
 func (b *batch) decide(ctx context.Context, a *attempt) {
 	// A Prepare is never sent twice (T2), and the lost one may still arrive (T3).
 	version, err := b.c.seal(ctx, a.id, a.spans, a.unknown)
@@ -307,7 +307,7 @@ func (b *batch) decide(ctx context.Context, a *attempt) {
 	a.version = max(a.version, version)
 }
 
-// end notes the outcome of a part. Of conditions that do not hold, the client hears of the first that was checked.
+// end notes the outcome of a participant. Of conditions that do not hold, the client hears of the first that was checked.
 func (a *attempt) end(o outcome, resp wire.Response) {
 	if o > a.outcome || o == conflict && a.outcome == conflict && wire.FailureOf(resp.Payload).Step < wire.FailureOf(a.response.Payload).Step {
 		a.outcome, a.response = o, resp
@@ -420,7 +420,7 @@ func (b *batch) recoveryTimeoutOf(a *attempt) time.Duration {
 	return b.recoveryTimeout + time.Duration(len(a.pieces))*timeoutPerParticipant
 }
 
-// prepare sends the Prepares of a try, all at once or one by one.
+// prepare sends the Prepares of an attempt, all at once or one by one.
 func (b *batch) prepare(ctx context.Context, a *attempt, ops []wire.Op) {
 	if b.ordered {
 		for i := 0; i < len(ops) && a.outcome == committed; i++ {
@@ -456,7 +456,7 @@ func (b *batch) prepare(ctx context.Context, a *attempt, ops []wire.Op) {
 	})
 }
 
-// take notes what has become of the Prepare of part i.
+// take notes what has become of the Prepare of participant i.
 func (b *batch) take(a *attempt, i int, resp wire.Response, err error) {
 	p, f := &a.pieces[i], wire.FailureOf(resp.Payload)
 	switch {
@@ -492,7 +492,7 @@ func (b *batch) take(a *attempt, i int, resp wire.Response, err error) {
 	}
 }
 
-// refusal is the answer to a batch of which a part has failed with a definite error.
+// refusal is the response to a batch of which a participant has failed with a definite error.
 func refusal(err error) wire.Response {
 	resp := textResponse(wire.Unavailable, reasonOf(err))
 	switch {
@@ -522,7 +522,7 @@ func reasonOf(err error) string {
 	return fmt.Sprintf("%s of the batch: %v", e.Shard, e.Reason)
 }
 
-// newID names a try. It is born above every seal floor that this node has met, whatever its clock says.
+// newID names an attempt. It is born above every seal floor that this node has met, whatever its clock says.
 func (c *Coordinator) newID() (id wire.TxnID) {
 	c.raiseBorn(wire.TimestampAt(c.cfg.Clock.Wall()))
 	binary.BigEndian.PutUint64(id[:], c.born.Add(1))

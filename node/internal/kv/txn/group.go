@@ -59,7 +59,7 @@ type member struct {
 type verdict struct {
 	response *wire.Response // nil: it has to run alone
 	unsure   bool           // see batch.unsure
-	reason   string         // why there is no answer
+	reason   string         // why there is no response
 }
 
 // The reasons why a batch that adds to a counter runs alone, as shardd_txn_fallbacks_total reports them.
@@ -167,7 +167,7 @@ func (ls *lines) take(l *line) []*member {
 	return members
 }
 
-// awaitGroup commits a batch that adds to a counter in a group if that helps. If it returns no answer, the caller has to run the batch.
+// awaitGroup commits a batch that adds to a counter in a group if that helps. If it returns no response, the caller has to run the batch.
 func (b *batch) awaitGroup(ctx context.Context) *wire.Response {
 	m, reason := newMember(ctx, b)
 	if _, others := b.separate(b.op.Value); b.adds() && b.c.awaited.overlap(others).shared > 0 { // it would only stall an attempt too

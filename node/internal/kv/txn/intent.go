@@ -145,7 +145,7 @@ func (rd *remoteRead) op(version uint64, issuer base.StoreID) wire.Op {
 	return op
 }
 
-// holds evaluates the condition on the complete result of op, without its stamps.
+// holds evaluates the condition on the complete result of op, without its timestamps.
 func (rd *remoteRead) holds(resp *wire.Response) bool {
 	if rd.Code != wire.OpCheckRange {
 		return resp.Arg == rd.Arg

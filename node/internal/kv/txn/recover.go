@@ -15,18 +15,18 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Recovery. Every node looks at the part records of its replicas, as long as there are any. The leader of a shard ends a
-// try whose record has been there for longer than the try's patience. Several nodes may do that at once, beside a
+// Recovery. Every node looks at the participant records of its replicas, as long as there are any. The leader of a shard ends an
+// attempt whose record has been there for longer than the attempt's recovery timeout. Several nodes may do that at once, beside a
 // coordinator that is only slow: all come to the same outcome.
 
 const (
 	recoverLook = 100 * time.Millisecond
-	// forgetTimeout is the patience with a record that locks nothing any more.
+	// forgetTimeout is the timeout of a record that locks nothing any more.
 	forgetTimeout = 5 * time.Second
 	maxRecoveries = 256 // at a time
 )
 
-// watched is a try that has records on this node.
+// watched is an attempt that has records on this node.
 type watched struct {
 	since       time.Duration
 	tried       time.Duration     // when its last recovery began
@@ -73,7 +73,7 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 	}
 }
 
-// SeenFor returns for how long this node has had records of a try, by its boot clock, or 0.
+// SeenFor returns for how long this node has had records of an attempt, by its boot clock, or 0.
 func (c *Coordinator) SeenFor(id wire.TxnID) time.Duration {
 	c.watching.Lock()
 	defer c.watching.Unlock()
@@ -83,7 +83,7 @@ func (c *Coordinator) SeenFor(id wire.TxnID) time.Duration {
 	return 0
 }
 
-// overdue brings tries up to date and returns those that are to be recovered here. Those that were tried last come last,
+// overdue brings attempts up to date and returns those that are to be recovered here. Those that were tried last come last,
 // so that batches with a shard that is down do not keep the others waiting.
 func (c *Coordinator) overdue(attempts map[wire.TxnID]*watched, now time.Duration) (due []*watched) {
 	c.watching.Lock()
@@ -117,7 +117,7 @@ func (c *Coordinator) overdue(attempts map[wire.TxnID]*watched, now time.Duratio
 	return due
 }
 
-// recover ends the try that a record belongs to.
+// recover ends the attempt that a record belongs to.
 func (c *Coordinator) recover(ctx context.Context, p *wire.Participant) (outcome string, err error) {
 	spans, version, err := c.decide(ctx, p)
 	if err != nil {
@@ -147,8 +147,8 @@ func (c *Coordinator) recover(ctx context.Context, p *wire.Participant) (outcome
 	return "committed", nil
 }
 
-// decide returns the version of a try, 0 if it is aborted or over, and the spans of its parts as far as they are known.
-// Only the head lists them all.
+// decide returns the version of an attempt, 0 if it is aborted or over, and the spans of its participants as far as they are known.
+// Only the primary lists them all.
 func (c *Coordinator) decide(ctx context.Context, p *wire.Participant) (spans []wire.Span, version uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()

@@ -12,11 +12,11 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// resolveTimeout bounds one attempt to end a try. Recovery makes the next.
+// resolveTimeout bounds one attempt to end an attempt. Recovery makes the next.
 const resolveTimeout = 3 * time.Second
 
-// Seal returns the record of a part without its steps, or nil if the part is not prepared. It never will be then. Once
-// a batch is resolved in all its shards, nil may be the answer even though the batch has happened.
+// Seal returns the record of a participant without its steps, or nil if the participant is not prepared. It never will be then. Once
+// a batch is resolved in all its shards, nil may be the response even though the batch has happened.
 func (c *Coordinator) Seal(ctx context.Context, id wire.TxnID, number int, anchor []byte) (*wire.Participant, error) {
 	return sealResponse(c.cfg.Router.Do(ctx, sealOp(id, number, anchor)))
 }
@@ -33,8 +33,8 @@ func sealResponse(resp wire.Response, err error) (*wire.Participant, error) {
 	return &p, err
 }
 
-// seal decides a try whose other parts are prepared, by the parts with these numbers. It returns the highest of their
-// versions, or 0 if one is not prepared. spans are those of all parts.
+// seal decides an attempt whose other participants are prepared, by the participants with these numbers. It returns the highest of their
+// versions, or 0 if one is not prepared. spans are those of all participants.
 func (c *Coordinator) seal(ctx context.Context, id wire.TxnID, spans []wire.Span, numbers []int) (version uint64, err error) {
 	ops := make([]wire.Op, len(numbers))
 	for i, n := range numbers {
@@ -60,7 +60,7 @@ func (c *Coordinator) seal(ctx context.Context, id wire.TxnID, spans []wire.Span
 	return version, err
 }
 
-// resolve commits a try with a version, or aborts it with 0, in every shard that has keys of spans (T5).
+// resolve commits an attempt with a version, or aborts it with 0, in every shard that has keys of spans (T5).
 func (c *Coordinator) resolve(ctx context.Context, id wire.TxnID, spans []wire.Span, version uint64) (err error) {
 	for len(spans) > 0 {
 		ops := make([]wire.Op, len(spans))
@@ -97,7 +97,7 @@ const (
 	maxResolved = 16 << 10
 )
 
-// forget has the records of a try dropped soon. All its shards have confirmed its Resolve (T4).
+// forget has the records of an attempt dropped soon. All its shards have confirmed its Resolve (T4).
 func (c *Coordinator) forget(id wire.TxnID, spans []wire.Span) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -117,7 +117,7 @@ func (c *Coordinator) forgetLoop(ctx context.Context) {
 	}
 }
 
-// sendForgets does not look at the answers: recovery finds a record that is left.
+// sendForgets does not look at the responses: recovery finds a record that is left.
 func (c *Coordinator) sendForgets(ctx context.Context, participants []resolvedParticipant) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

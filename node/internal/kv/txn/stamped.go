@@ -12,8 +12,8 @@ import (
 // at 100, and another participant at 105. The batch is committed with version 105, but the log's shard learns that only from the Resolve,
 // for which no client waits. The client's next put could get 101. So the coordinator first raises the floor of that shard.
 
-// afterRaising returns a function that calls done with the answer to a batch, once later stamped puts of its prefixes will get higher
-// versions. That also holds for an answer from a session record, whose first coordinator may have died. The function does not block.
+// afterRaising returns a function that calls done with the response to a batch, once later stamped puts of its prefixes will get higher
+// versions. That also holds for a response from a session record, whose first coordinator may have died. The function does not block.
 func (c *Coordinator) afterRaising(steps []byte, timeout time.Duration, done func(wire.Response)) func(wire.Response) {
 	var keys [][]byte // one for each run of steps with the same prefix
 	for _, key := range wire.Placeholders(steps) {

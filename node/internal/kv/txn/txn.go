@@ -43,11 +43,11 @@ type Config struct {
 	Registerer prometheus.Registerer
 }
 
-// Coordinator runs the batches that come to one node, and recovers those that have parts in shards which it leads.
+// Coordinator runs the batches that come to one node, and recovers those that have participants in shards which it leads.
 type Coordinator struct {
 	cfg     Config
 	metrics *metrics
-	born    atomic.Uint64 // of the last try, or the highest seal floor that was met
+	born    atomic.Uint64 // of the last attempt, or the highest seal floor that was met
 	round   atomic.Int64  // how long the last Prepare took that could not wait for a lock, in nanoseconds
 	writers writers
 	awaited writers // counts only the keys that batches have stepped aside for
@@ -100,10 +100,10 @@ func (c *Coordinator) Drain(limit time.Duration) {
 	c.running.Wait()
 }
 
-// defaultTimeout is the life of a batch that names none.
+// defaultTimeout is the timeout of a batch that names none.
 const defaultTimeout = 10 * time.Second
 
-// Coordinate runs a valid Transact for a client at an address, and calls done once with its answer. It does not block.
+// Coordinate runs a valid Transact for a client at an address, and calls done once with its response. It does not block.
 func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Response)) {
 	if resp, ok := c.cfg.Store.Coordinates(&op); !ok {
 		done(resp)

@@ -13,8 +13,8 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 )
 
-// Open batches. A prepared write belongs to a view if its batch has happened: a part is committed, or all are prepared.
-// Held shards tell that by their records. Any other shard could prepare its part right after it was asked, so it is sealed.
+// Open batches. A prepared write belongs to a view if its batch has happened: a participant is committed, or all are prepared.
+// Held shards tell that by their records. Any other shard could prepare its participant right after it was asked, so it is sealed.
 
 // SealFunc is txn.Coordinator.Seal.
 type SealFunc func(ctx context.Context, id wire.TxnID, number int, anchor []byte) (*wire.Participant, error)
@@ -25,10 +25,10 @@ const (
 	maxSeals    = 256 // at a time
 )
 
-// openBatch is a try that has records in held shards.
+// openBatch is an attempt that has records in held shards.
 type openBatch struct {
 	id           wire.TxnID
-	spans        []wire.Span               // of the head, and of all parts once the head is known
+	spans        []wire.Span               // of the primary, and of all participants once the primary is known
 	participants map[int]*wire.Participant // by number; nil: not prepared at the moment
 	version      uint64                    // of the batch, once it is known to have happened
 }
@@ -44,7 +44,7 @@ func (b *openBatch) learn(number int, p *wire.Participant) {
 	}
 }
 
-// decide sets the version if the batch has happened, or returns the parts that have to be sealed to know.
+// decide sets the version if the batch has happened, or returns the participants that have to be sealed to know.
 func (b *openBatch) decide(held wire.Spans) (unknown []int) {
 	if b.version != 0 {
 		return nil
@@ -66,8 +66,9 @@ func (b *openBatch) decide(held wire.Spans) (unknown []int) {
 	return unknown
 }
 
-// countParticipants sets the counted parts of the shards that are read. held has at least the held shards that have parts, and keys has
-// the keys of all held shards. It runs while the hold lasts. With an error it returns the anchors that could not be sealed.
+// countParticipants sets the counted participants of the shards that are read. held has at least the held shards that have
+// participants, and keys has the keys of all held shards. It runs while the hold lasts. With an error it returns the anchors that could
+// not be sealed.
 func countParticipants(ctx context.Context, held []*heldShard, keys wire.Spans, seal SealFunc) (unsealed []wire.Span, err error) {
 	all, needed := make(map[wire.TxnID]*openBatch), make(map[wire.TxnID]*openBatch)
 	writes := make(map[*heldShard][]*pb.CountedPart)
@@ -106,7 +107,7 @@ func countParticipants(ctx context.Context, held []*heldShard, keys wire.Spans, 
 	return nil, nil
 }
 
-// decideAll decides batches in at most two rounds of seals: of heads, and of the parts that those list.
+// decideAll decides batches in at most two rounds of seals: of primaries, and of the participants that those list.
 func decideAll(ctx context.Context, batches map[wire.TxnID]*openBatch, held wire.Spans, seal SealFunc) (unsealed []wire.Span) {
 	ctx, cancel := context.WithTimeout(ctx, sealTimeout)
 	defer cancel()

@@ -36,11 +36,11 @@ func TestASurveyAsksAgainForExactlyTheMissingKeys(t *testing.T) {
 	}
 }
 
-// A batch has its parts at a, c and e. The view reads at d, where a split has left a piece of the second part.
+// A batch has its participants at a, c and e. The view reads at d, where a split has left a piece of the second participant.
 func TestAPreparedWriteCountsOnlyIfItsBatchHasHappened(t *testing.T) {
 	spans := []wire.Span{wire.UserSpan([]byte("a"), []byte("b")), wire.UserSpan([]byte("c"), []byte("e")), wire.UserSpan([]byte("e"), []byte("f"))}
 	for _, tc := range []struct {
-		states  string // of the parts: prepared, committed, - none, ? its shard does not answer
+		states  string // of the participants: prepared, committed, - none, ? its shard does not answer
 		held    string // anchors in held shards
 		version uint64
 		sealed  string

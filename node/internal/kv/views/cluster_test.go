@@ -167,7 +167,7 @@ func (f fixture) renewal(t *testing.T) {
 	eventually(t, "two renewals", func() bool { return renewed.Load() >= 2 })
 }
 
-// Each writer keeps four keys equal. Snapshots of two of them have to seal the other parts.
+// Each writer keeps four keys equal. Snapshots of two of them have to seal the other participants.
 func (f fixture) batchesAreWhole(t *testing.T) {
 	const writers = 4
 	ctx, stop := context.WithCancel(t.Context())

@@ -123,8 +123,8 @@ func (a *attempt) sameReservation(node base.StoreID, reservation uint64) error {
 	return nil
 }
 
-// surveyCooledDown waits for the rest that the shards owe now (C4), but not for what others add meanwhile: a view of many shards
-// would never find all of them rested. Callers that wait for the same rest wake together, and their holds overlap.
+// surveyCooledDown waits for the cool-down that the shards owe now (C4), but not for what others add meanwhile: a view of many shards
+// would never find all of them cooled down. Callers that wait for the same cool-down wake together, and their holds overlap.
 func (a *attempt) surveyCooledDown(ctx context.Context) error {
 	coolDown, err := a.survey(ctx)
 	if err != nil || coolDown == 0 || a.cooledDown {

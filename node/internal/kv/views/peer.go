@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// hold is what this node holds for one try.
+// hold is what this node holds for one attempt.
 type hold struct {
 	shards *shard.Reservation
 	number uint64                           // of the reservation
@@ -70,7 +70,7 @@ func describeHeld(shards []shard.HeldShard, spans wire.Spans) []*pb.HeldShard {
 	return all
 }
 
-// endHold releases the shards of a try, and returns for how long they were held.
+// endHold releases the shards of an attempt, and returns for how long they were held.
 func (s *Service) endHold(ctx context.Context, id string) time.Duration {
 	s.mu.Lock()
 	h := s.mu.holds[id]

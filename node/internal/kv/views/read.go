@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// pageBytes ends an answer. Its last row may take it beyond that.
+	// pageBytes ends a response. Its last row may take it beyond that.
 	pageBytes = 1 << 20
 	// rowOverhead is about the memory of a row without its key and value.
 	rowOverhead = 128
@@ -64,14 +64,14 @@ func (c *viewCopy) restoringIn(sh *pb.ViewShard) (wire.Spans, error) {
 	return applied.Atomic.Restoring.Unpack(), err
 }
 
-// overlay is what the counted parts have written: spans that they clear, and then rows. A row without a version is deleted.
+// overlay is what the counted participants have written: spans that they clear, and then rows. A row without a version is deleted.
 type overlay struct {
 	cleared wire.Spans
 	rows    map[string]wire.Row
 }
 
-// overlayOf reads the counted parts of a shard that write in span. They stay on disk between reads, so an open view takes
-// no memory for them. Their locks keep the parts apart, so only the order within each one matters.
+// overlayOf reads the counted participants of a shard that write in span. They stay on disk between reads, so an open view takes
+// no memory for them. Their locks keep the participants apart, so only the order within each one matters.
 func (c *viewCopy) overlayOf(sh *pb.ViewShard, span wire.Span) (*overlay, error) {
 	o := &overlay{rows: make(map[string]wire.Row)}
 	for _, counted := range sh.Parts {
@@ -113,7 +113,7 @@ func (o *overlay) hides(key []byte) bool {
 	return written || len(o.cleared) > 0 && o.cleared.Covers(wire.SpanOf(key))
 }
 
-// page collects the rows of an answer.
+// page collects the rows of a response.
 type page struct {
 	rows     []*pb.Row
 	bytes    int
@@ -144,7 +144,7 @@ func (p *page) full() bool {
 	return p.bytes >= p.maxBytes || p.limit > 0 && uint32(len(p.rows)) >= p.limit
 }
 
-// get reads one or more user keys, until the answer is full or the copy lacks one.
+// get reads one or more user keys, until the response is full or the copy lacks one.
 func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 	hull := wire.UserSpan(slices.MinFunc(keys, bytes.Compare), wire.SpanOf(slices.MaxFunc(keys, bytes.Compare)).End)
 	out := page{maxBytes: pageBytes, expiry: true, due: c.plan.Due}

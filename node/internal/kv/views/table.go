@@ -80,7 +80,7 @@ func (e *entry) closeData() error {
 type table struct {
 	cfg     *Config
 	metrics *metrics
-	wake    chan struct{} // capacity 1: there is something to sweep
+	wake    chan struct{} // capacity 1: there is something to end
 	freed   atomic.Bool   // a copy that kept files has ended
 
 	mu struct {

@@ -119,7 +119,7 @@ func TestABackupStopsYieldingBeforeItsViewFillsTheDisk(t *testing.T) {
 	if ample, tight := shareWithin(1<<30), shareWithin(e.KeptBytes()*3/2); ample > 0.1 || tight < 1 {
 		t.Errorf("a backup gets %.2f with ample room, and %.2f with little", ample, tight)
 	}
-	fs.SetFree(3 << 30) // garbage that no sweep removes
+	fs.SetFree(3 << 30) // garbage that no repack removes
 	if share := shareWithin(1 << 30); share < 1 {
 		t.Errorf("a backup gets %.2f although most of the room has gone since it began", share)
 	}

@@ -31,13 +31,13 @@ const (
 	defaultTTL = 30 * time.Second
 	maxTTL     = 10 * time.Minute
 
-	// defaultTimeout is the life of a call that names none.
+	// defaultTimeout is the timeout of a call that names none.
 	defaultTimeout = 10 * time.Second
 	// stragglerWait is how long nodes get that are not needed for a majority. No shard is held meanwhile. For their copies, they
 	// get as long again as the majority has taken, up to maxStragglerWait.
 	stragglerWait    = 20 * time.Millisecond
 	maxStragglerWait = 100 * time.Millisecond
-	// The pause between two tries doubles from firstPause to lastPause. Jitter shortens it by up to a half.
+	// The pause between two attempts doubles from firstPause to lastPause. Jitter shortens it by up to a half.
 	firstPause = 2 * time.Millisecond
 	lastPause  = 200 * time.Millisecond
 
@@ -91,15 +91,15 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 	return nil, status.Errorf(codes.Unavailable, "could not open a view in time: %s", longjob.Text(cmp.Or(why, err)))
 }
 
-// order is what a caller has asked for, and what its tries have learned.
+// order is what a caller has asked for, and what its attempts have learned.
 type order struct {
 	s          *Service
 	caller     Caller
 	share      string // whose share of max-views the copies count against; "": nobody's
 	ttl        time.Duration
 	spans      wire.Spans // to be read
-	toHold     wire.Spans // these, and the anchors of parts that could not be sealed
-	cooledDown bool       // it has waited for the rest of the shards since its last hold of full length
+	toHold     wire.Spans // these, and the anchors of participants that could not be sealed
+	cooledDown bool       // it has waited for the cool-down of the shards since its last hold of full length
 	drains     bool       // it has met a prepared stamped put
 	holds      uint32
 	heldUS     uint64 // the longest of them
@@ -189,7 +189,7 @@ type askedCopy struct {
 	read, replica int32 // indexes in copyCount.missing and copyCount.has
 }
 
-// copyCount notes which replicas have copied the shards of try.read, in that order.
+// copyCount notes which replicas have copied the shards of attempt.read, in that order.
 type copyCount struct {
 	has     []bool               // for each replica
 	missing []int16              // for each shard: the copies that it lacks for a majority

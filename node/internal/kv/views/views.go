@@ -132,7 +132,7 @@ type Caller struct {
 	Name      string // for people
 	Principal string
 	Admin     bool // may use the views of others
-	Backup    bool // its views need not be free of prepared stamped puts (C7), because a restore continues above all their stamps
+	Backup    bool // its views need not be free of prepared stamped puts (C7), because a restore continues above all their timestamps
 }
 
 type callerKey struct{}

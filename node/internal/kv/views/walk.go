@@ -26,7 +26,7 @@ const (
 )
 
 // State names the state of the shard with a range of user keys. If two views have the same one, they have the same rows
-// there: whatever changes a row raises the shard's stamp. It is empty if open batches lie over the rows (B2).
+// there: whatever changes a row raises the shard's timestamp. It is empty if open batches lie over the rows (B2).
 func (s *Service) State(id string, start, end []byte) (string, error) {
 	if err := s.enter(); err != nil {
 		return "", err
@@ -146,7 +146,7 @@ func scaleDown(shards []*pb.CopiedShard, together uint64) {
 }
 
 // recoveriesOf returns what tells the states of a shard before and after a recovery of its quorum apart. A recovery may take the
-// stamp back. If stamps are ahead of the clock they then count up to the same value again, with other rows.
+// timestamp back. If timestamps are ahead of the clock they then count up to the same value again, with other rows.
 func (s *Service) recoveriesOf(id base.ShardID) string {
 	if d, ok := s.cfg.Store.Descriptor(id); ok && d != nil && d.Epoch.Version >= base.RecoveryJump {
 		return fmt.Sprintf("+%d", d.Epoch.Version/base.RecoveryJump)

@@ -336,7 +336,7 @@ func (f *feeder) workClock() time.Duration {
 	return time.Since(f.began) - f.out.blocked
 }
 
-// read fills each builder with the unsent events of its file, as far as they fit. The room has memory for all of them.
+// read fills each builder with the unsent events of its file, as far as they fit. The reservation has memory for all of them.
 func (f *feeder) read(ctx context.Context, files []backup.FeedFile, batch []*builder) error {
 	reads, ctx := errgroup.WithContext(ctx)
 	for i, b := range batch {
@@ -358,7 +358,7 @@ func (f *feeder) read(ctx context.Context, files []backup.FeedFile, batch []*bui
 	return reads.Wait()
 }
 
-// sendEvents sends those of some encoded events that the fence lets through.
+// sendEvents sends those of some encoded events that the row guard lets through.
 func (f *feeder) sendEvents(ctx context.Context, parts [][]byte, r *reservation) error {
 	var hides func(wire.Span) (bool, error)
 	if f.caller.RowGuard != nil {

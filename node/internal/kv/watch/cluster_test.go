@@ -394,7 +394,7 @@ func TestNoChangeIsLostToSplitsMergesMovesAndCrashes(t *testing.T) {
 			c.check(load.CatchUp(c.ctx))
 			fault()
 			if c.check(load.CatchUp(c.ctx)); load.Count(client.EventReset) > 0 {
-				t.Fatalf("a watch had to begin anew after step %d", i)
+				t.Fatalf("a watch had to begin again after step %d", i)
 			}
 		}
 		stop()

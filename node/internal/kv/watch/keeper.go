@@ -14,7 +14,7 @@ import (
 )
 
 // All replicas of a watched range keep its changes, so that a watch can go on at any of them (N4). A node has one stream to each
-// node that stands by for it, and sends only which ranges were added or dropped. If that node restarts, the stream breaks, and the
+// node that keeps changes for it, and sends only which ranges were added or dropped. If that node restarts, the stream breaks, and the
 // next one begins with all ranges.
 
 const (
@@ -55,7 +55,7 @@ func (s *Service) runKeeper(node base.StoreID, sb *keeper) {
 	}
 }
 
-// resend makes all ranges unsent. If there are none, it removes the standby and returns false.
+// resend makes all ranges unsent. If there are none, it removes the keeper and returns false.
 func (s *Service) resend(node base.StoreID, sb *keeper) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

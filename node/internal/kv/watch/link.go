@@ -17,13 +17,13 @@ import (
 	"github.com/shardd/shardd/shard/changelog"
 )
 
-// A link brings the responses of a tail to a follower. The follower reserves the memory for a response before it grants the next
+// A link brings the responses of a tail to a tailer. The tailer reserves the memory for a response before it grants the next
 // one, so nothing queues up between nodes, and the changes that arrive meanwhile form a batch.
 
 // linkTimeout is what a response may take beyond a heartbeat.
 const linkTimeout = confirmTimeout + 2*time.Second
 
-// link is the follower's end. It returns the next response, as tail.next does.
+// link is the tailer's end. It returns the next response, as tail.next does.
 type link func(r *reservation, wait bool) (*poll, error)
 
 // connect returns a link to the tail of some pieces on a node. It lasts until ctx ends.

@@ -15,14 +15,14 @@ import (
 	"github.com/shardd/shardd/internal/budget"
 )
 
-// A tail reserves memory before it builds or shares events, and stops early if the budget is used up. A follower that got no memory
+// A tail reserves memory before it builds or shares events, and stops early if the budget is used up. A tailer that got no memory
 // waits for its turn, and holds nothing meanwhile. The memory stays reserved until gRPC has sent the events to the last watcher.
 //
 // So a watcher that stops reading keeps some memory, and only the end of its connection frees what gRPC has accepted. Four rules keep
 // that from delaying other watchers:
 //
-//   - A follower reads nothing while none of its watchers can take it.
-//   - Followers that are catching up, and feeds, have a pool of their own. Their responses are the large ones.
+//   - A tailer reads nothing while none of its watchers can take it.
+//   - Tailers that are catching up, and feeds, have a pool of their own. Their responses are the large ones.
 //   - Each principal has a share of a pool. Without a principal, each connection has one.
 //   - If a watcher of another connection waits all the same, a reader that has taken nothing for a heartbeat loses its stream, and
 //     its connection if that is silent too. It resumes from its cursor.
@@ -34,7 +34,7 @@ const (
 	reservationStep = 16 << 10
 )
 
-// pool is memory for responses, and knows whose followers wait for it.
+// pool is memory for responses, and knows whose tailers wait for it.
 type pool struct {
 	*budget.Pool
 	mu      sync.Mutex
@@ -53,7 +53,7 @@ func (p *pool) addWaiters(address string, n int) {
 	}
 }
 
-// othersWait reports whether a follower waits for the watchers of another connection.
+// othersWait reports whether a tailer waits for the watchers of another connection.
 func (p *pool) othersWait(address string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -69,7 +69,7 @@ type reservation struct {
 	users     atomic.Int32 // the owner, the queues of watchers, and the messages that gRPC holds
 }
 
-// newReservation returns a room for a small response. address is that of its only connection, or "".
+// newReservation returns a reservation for a small response. address is that of its only connection, or "".
 func (s *Service) newReservation(pool *pool, principal, address string) *reservation {
 	r := &reservation{s: s, pool: pool, principal: principal, memory: pool.Account(cmp.Or(principal, address)).Reservation()}
 	r.users.Store(1)
@@ -79,12 +79,12 @@ func (s *Service) newReservation(pool *pool, principal, address string) *reserva
 // size returns the bytes that fit.
 func (r *reservation) size() int { return max(int(r.memory.Size()), smallResponse) }
 
-// fit reports whether the room holds so many bytes. It grows if the budget has them at once.
+// fit reports whether the reservation holds so many bytes. It grows if the budget has them at once.
 func (r *reservation) fit(bytes int) bool {
 	return bytes <= r.size() || r.memory.Resize(int64(max(bytes, r.size()+reservationStep)))
 }
 
-// wait is like fit for an empty room, but waits until the timeout.
+// wait is like fit for an empty reservation, but waits until the timeout.
 func (r *reservation) wait(ctx context.Context, bytes int, timeout time.Duration) bool {
 	r.s.memoryWaits.Inc()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -95,7 +95,7 @@ func (r *reservation) wait(ctx context.Context, bytes int, timeout time.Duration
 // shrink releases what a response of so many bytes does not need. The response must fit.
 func (r *reservation) shrink(bytes int) { r.memory.Resize(int64(bytes)) }
 
-// isReserved reports whether the pool counts the room. A response without events may have a nil room.
+// isReserved reports whether the pool counts the reservation. A response without events may have a nil reservation.
 func (r *reservation) isReserved() bool { return r != nil && r.size() > smallResponse }
 
 // reserve makes the pool count even a small response, and reports whether it does.
@@ -116,13 +116,13 @@ func (r *reservation) release() {
 	}
 }
 
-// copies makes rooms of the same size as one room for other principals.
+// copies makes reservations of the same size as one reservation for other principals.
 type copies struct {
 	of   *reservation            // may be nil
 	made map[string]*reservation // nil for a principal without memory
 }
 
-// get returns the room of a principal, and reports whether it has the memory.
+// get returns the reservation of a principal, and reports whether it has the memory.
 func (c *copies) get(principal string) (*reservation, bool) {
 	if !c.of.isReserved() || c.of.principal == principal {
 		return c.of, true
@@ -146,10 +146,10 @@ func (c *copies) release() {
 	}
 }
 
-// loan keeps the rooms of a message that goes to gRPC. The zero value is the loan of a small message.
+// loan keeps the reservations of a message that goes to gRPC. The zero value is the loan of a small message.
 type loan struct{ hold *budget.Hold }
 
-// lend keeps some rooms for a message to an address.
+// lend keeps some reservations for a message to an address.
 func lend(to string, reservations ...*reservation) loan {
 	var held []*reservation
 	for _, r := range reservations {

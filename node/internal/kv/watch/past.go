@@ -13,7 +13,7 @@ import (
 // on in two ways, page by page. Either the current rows prove that nothing has changed. Or the rows that the store has pinned some
 // seconds ago prove that nothing had changed until then, and the store's recent changes lead from there to the present.
 
-// firstTimestamp is the highest stamp of a shard that was never written to. No row can have been removed at it.
+// firstTimestamp is the highest timestamp of a shard that was never written to. No row can have been removed at it.
 const firstTimestamp = 1
 
 func (src *source) isOneKey() bool { return string(src.Span.End) == string(src.Span.Start)+"\x00" }

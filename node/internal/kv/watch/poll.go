@@ -33,7 +33,7 @@ const (
 	// confirmTimeout bounds the wait for leaders and for open batches.
 	confirmTimeout = time.Second
 	// maxStarts bounds the shards that one poll begins. Each costs a request to its leader, which is wasted if the response has no
-	// room for its rows.
+	// memory for its rows.
 	maxStarts = 128
 	// rowsTime bounds the time in which one poll opens pages.
 	rowsTime = 50 * time.Millisecond
@@ -227,7 +227,7 @@ func (p *poll) readChanges(history *changelog.History, sources []source) (rest [
 	return rest
 }
 
-// readChunk adds the events that lie behind the positions, and moves those on. Without room for all it does nothing, and returns
+// readChunk adds the events that lie behind the positions, and moves those on. Without memory for all it does nothing, and returns
 // false.
 func (p *poll) readChunk(c *changelog.Chunk, at *feed.Map[feed.Position]) bool {
 	if piece := at.At([]byte(c.Start)); piece != nil && piece.End >= c.End && c.Follows(piece.Value) {
@@ -248,7 +248,7 @@ func (p *poll) readChunk(c *changelog.Chunk, at *feed.Map[feed.Position]) bool {
 	return true
 }
 
-// filterChunk copies the events of a chunk that a reader lacks, if there is room.
+// filterChunk copies the events of a chunk that a reader lacks, if there is memory.
 func (p *poll) filterChunk(c *changelog.Chunk, own feed.Map[feed.Position]) bool {
 	if !slices.ContainsFunc(own, func(piece feed.Piece[feed.Position]) bool { return piece.Value.Timestamp < c.Timestamp }) {
 		return true
@@ -305,7 +305,7 @@ func (p *poll) readRowsInTurn(ctx context.Context, scans *scanqueue.Queue, sourc
 	return scans.Do(ctx, page)
 }
 
-// readRows reads a page of each source while there is room, up to maxBytes in all. It comes after readChanges, so a page has all
+// readRows reads a page of each source while there is memory, up to maxBytes in all. It comes after readChanges, so a page has all
 // that lies before p.offset.
 func (p *poll) readRows(sources []source, maxBytes int) {
 	began, limit := time.Now(), p.bytes+maxBytes
@@ -323,7 +323,7 @@ func (p *poll) readRows(sources []source, maxBytes int) {
 			p.readPast(src, limit)
 		case err != nil:
 			p.respond(src, unavailable, err)
-		case string(page.End) == string(src.Span.Start): // the first row has found no room
+		case string(page.End) == string(src.Span.Start): // the first row has found no memory
 			p.respond(src, later, nil)
 		default:
 			done := src

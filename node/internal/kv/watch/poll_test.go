@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/shard/changelog"
 )
 
-// testReservations returns a function that creates rooms in one new pool.
+// testReservations returns a function that creates reservations in one new pool.
 func testReservations(t *testing.T, limit int64, gone func(string, time.Duration) bool) func() *reservation {
 	s := &Service{cfg: Config{Gone: gone, Logger: slog.New(slog.DiscardHandler)}, memoryWaits: prometheus.NewCounter(prometheus.CounterOpts{})}
 	pool := newPool(limit)
@@ -71,7 +71,7 @@ func TestEventsWithoutAReservationAreNotBuilt(t *testing.T) {
 	const size = 100 << 10
 	newReservation := testReservations(t, size, nil)
 	if !newReservation().fit(size) {
-		t.Fatal("no room in an empty budget")
+		t.Fatal("no memory in an empty budget")
 	}
 	large := feed.Event{Kind: feed.Put, Key: []byte("k"), Value: make([]byte, size), Version: 2, Timestamp: 2}
 	c := chunkOf([]feed.Event{{Kind: feed.Put, Key: []byte("k"), Version: 1, Timestamp: 1}, large})
@@ -82,7 +82,7 @@ func TestEventsWithoutAReservationAreNotBuilt(t *testing.T) {
 			t.Errorf("from %d: %d parts, needs %d bytes, is at %v", timestamp, len(p.parts), p.need, at)
 		}
 		if !p.addRow(&feed.Event{Kind: feed.Row, Key: []byte("small")}) {
-			t.Error("a small response finds no room")
+			t.Error("a small response finds no memory")
 		}
 	}
 }

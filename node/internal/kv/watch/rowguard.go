@@ -34,7 +34,7 @@ func (w *watcher) skipKeyspaces(ctx context.Context, at *feed.Map[feed.Position]
 
 func namesKeyspace(events []byte) bool { return bytes.Contains(events, []byte(base.KeyspaceRoot)) }
 
-// filterLocked passes the head of the queue through the fence. That may read other shards, so the session does not wait for it.
+// filterLocked passes the head of the queue through the row guard. That may read other shards, so the session does not wait for it.
 func (w *watcher) filterLocked(item queued) {
 	w.isFiltering = true
 	item.reservation.share()
@@ -54,7 +54,7 @@ func (w *watcher) filterLocked(item queued) {
 	})
 }
 
-// withoutKeyspaces returns the response with those events that the fence lets through. They share their memory with the others.
+// withoutKeyspaces returns the response with those events that the row guard lets through. They share their memory with the others.
 func (w *watcher) withoutKeyspaces(r response) (*response, error) {
 	ctx, cancel := context.WithTimeout(w.session.out.stream.Context(), stallAfter)
 	defer cancel()

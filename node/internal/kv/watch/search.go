@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/feed"
 )
 
-// A follower asks its own node for all keys first. Keys that a node cannot serve try the other replicas of their shard in rounds,
+// A tailer asks its own node for all keys first. Keys that a node cannot serve try the other replicas of their shard in rounds,
 // and the directory is asked between two rounds.
 
 const (
@@ -46,7 +46,7 @@ func nodesOf(d *base.Descriptor) []uint64 {
 	return nodes
 }
 
-// piece is what a follower knows of some keys.
+// piece is what a tailer knows of some keys.
 type piece struct {
 	feed.Position
 	node     base.StoreID // that serves them; 0: the directory is asked first
@@ -64,7 +64,7 @@ type search struct {
 	gapReason   string
 }
 
-// afterResponse returns a piece after its node's answer.
+// afterResponse returns a piece after its node's response.
 func (f *tailer) afterResponse(p piece, response *pb.WatchPiece) piece {
 	if p.served && (response.Outcome == unavailable || response.Outcome == gap) {
 		f.s.failovers.Inc()
@@ -104,7 +104,7 @@ func (f *tailer) choose(replicas nodeSet, tried []base.StoreID) (chosen base.Sto
 	return chosen
 }
 
-// giveUpLocked ends the searches that have no hope, at the end of their rounds. Its error ends the follower.
+// giveUpLocked ends the searches that have no hope, at the end of their rounds. Its error ends the tailer.
 func (f *tailer) giveUpLocked() error {
 	var lost feed.Map[string]
 	for i := range f.pieces {
@@ -142,7 +142,7 @@ func resetOf(start, end, why string) *batch {
 	return b
 }
 
-// lookUp asks the directory where keys are, and begins their next round. Without an answer it tries the known replicas.
+// lookUp asks the directory where keys are, and begins their next round. Without a response it tries the known replicas.
 func (f *tailer) lookUp(start, end string, pause time.Duration) {
 	ctxutil.Sleep(f.ctx, pause)
 	ctx, cancel := context.WithTimeout(f.ctx, linkTimeout)

@@ -16,7 +16,7 @@ import (
 const (
 	// sendTimeout is how long a reader may take nothing. Then its stream ends, and it goes on with its cursor.
 	sendTimeout = 30 * time.Second
-	// publicEvents and publicBytes end a response that is not packed. Its events are copies, which have no room of their own.
+	// publicEvents and publicBytes end a response that is not packed. Its events are copies, which have no reservation of their own.
 	publicEvents = 128
 	publicBytes  = 32 << 10
 	// packedEvents is the number of that field in WatchResponse, polledEvents in FollowChangesResponse, and sharedEvents in WatchesResponse.
@@ -72,7 +72,7 @@ func (o *outlet) isBlocked() bool {
 	return since != nil && time.Since(*since) > markEvery
 }
 
-// sendHeld sends a message that calls gone when gRPC is done with it, and keeps its rooms until then.
+// sendHeld sends a message that calls gone when gRPC is done with it, and keeps its reservations until then.
 func (o *outlet) sendHeld(message func(gone func()) any, reservations ...*reservation) error {
 	loan := lend(o.address, reservations...)
 	err := o.send(message(loan.end))
@@ -122,7 +122,7 @@ type message struct {
 	encoded *rpc.Encoded
 }
 
-// sharedMessage returns the message for a small batch of events, which the watchers of its follower encode only once. It returns nil
+// sharedMessage returns the message for a small batch of events, which the watchers of its tailer encode only once. It returns nil
 // for any other response. Encoding a large one costs little more than copying it.
 func (w *watcher) sharedMessage(item queued) *rpc.Encoded {
 	b, f := item.batch, item.batch.tailer
@@ -163,7 +163,7 @@ func publicEvent(e *feed.Event) *pb.WatchEvent {
 	return out
 }
 
-// Rows are written into blocks that double from the first size to the last. One slice that grew would take twice its room.
+// Rows are written into blocks that double from the first size to the last. One slice that grew would take twice its memory.
 const (
 	firstBlock = 512
 	lastBlock  = 64 << 10
@@ -178,11 +178,11 @@ type events struct {
 	spare int // of the last part, if that is a block
 }
 
-// builder collects events within their room.
+// builder collects events within their reservation.
 type builder struct {
 	events
 	reservation *reservation
-	most        int // bytes; 0: as many as the room gets
+	most        int // bytes; 0: as many as the reservation gets
 	need        int // bytes with which a refused poll would go on; 0: nothing was refused
 	// refused is need if the budget has refused, and 0 if most has.
 	refused int
@@ -206,7 +206,7 @@ func (b *builder) add(part []byte, count uint32) {
 	b.parts, b.count, b.bytes, b.spare = append(b.parts, part), b.count+count, b.bytes+len(part), 0
 }
 
-// addRow encodes a row, if there is room.
+// addRow encodes a row, if there is memory.
 func (b *builder) addRow(e *feed.Event) bool {
 	size := e.Size()
 	if size > b.spare {

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/shard/changelog"
 )
 
-// tail reads the changes of some keys from the replicas of this node, for one follower.
+// tail reads the changes of some keys from the replicas of this node, for one tailer.
 //
 // A change in the history is committed, so it can be sent without asking its replica anything. Only the absence of changes needs
 // proof (N5), and so does a watermark. A tail therefore has two kinds of responses:
@@ -135,7 +135,7 @@ func sortPieces(pieces []*pb.WatchPiece) {
 	slices.SortFunc(pieces, func(a, b *pb.WatchPiece) int { return slices.Compare(a.Start, b.Start) })
 }
 
-// note takes in the answers of a poll that had the first n pending pieces. The next poll tries twice as many as this one has started.
+// note takes in the responses of a poll that had the first n pending pieces. The next poll tries twice as many as this one has started.
 func (t *tail) note(responses []*pb.WatchPiece, n int) {
 	var again []*pb.WatchPiece
 	for _, a := range responses {

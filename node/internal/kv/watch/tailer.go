@@ -29,8 +29,8 @@ type watchedRange struct {
 	span     wire.Span
 	watchers int // guarded by Service.mu
 
-	mu      sync.Mutex         // also guards the followers and watchers of the range
-	history *changelog.History // set before the first follower begins
+	mu      sync.Mutex         // also guards the tailers and watchers of the range
+	history *changelog.History // set before the first tailer begins
 	main    *tailer            // the one that the others join, or nil
 	keeper  []base.StoreID     // the other nodes that have had replicas
 }
@@ -65,19 +65,19 @@ func (s *Service) closeRangeLocked(r *watchedRange) {
 
 // tailer reads a range from one replica of each shard, and puts the same responses into the queues of all its watchers.
 //
-// Watchers of one range begin at different positions, and read at different speeds. So each begins with a follower of its own,
-// which reads its rows and the changes that it lacks. Once that has caught up, it hands its watcher to the range's main follower,
-// and ends. The main follower does not stop for this:
+// Watchers of one range begin at different positions, and read at different speeds. So each begins with a tailer of its own,
+// which reads its rows and the changes that it lacks. Once that has caught up, it hands its watcher to the range's main tailer,
+// and ends. The main tailer does not stop for this:
 //
-//	main follower    ----- meeting ---- A ---- B ---- C --->
+//	main tailer      ----- meeting ---- A ---- B ---- C --->
 //	its own          ------------------------ skip
 //
-// The joining follower notes the main follower's positions, the meeting point, and collects its batches from then on. When it has
+// The joining tailer notes the main tailer's positions, the meeting point, and collects its batches from then on. When it has
 // passed the meeting point itself, its watcher takes those batches, without the changes up to skip that it has got already.
 //
-// A follower reads on as soon as one watcher has been sent the last batch and one can take more, so it keeps the pace of the fastest.
-// A watcher that lags by more than maxQueued loses its queue, and gets a follower of its own again. Nobody else waits for it, and that
-// follower reads nothing until the watcher goes on.
+// A tailer reads on as soon as one watcher has been sent the last batch and one can take more, so it keeps the pace of the fastest.
+// A watcher that lags by more than maxQueued loses its queue, and gets a tailer of its own again. Nobody else waits for it, and that
+// tailer reads nothing until the watcher goes on.
 //
 // Each principal pays for a batch as long as its own watchers hold it, and the first watcher's principal pays for reading it. If one
 // has no memory, its watchers and the others part, so that nobody waits for the memory of another.
@@ -108,7 +108,7 @@ type tailer struct {
 	early   queue // the batches of joins since the meeting
 }
 
-// newTailerLocked gives a watcher a follower of its own, which the caller must link.
+// newTailerLocked gives a watcher a tailer of its own, which the caller must link.
 func (w *watcher) newTailerLocked() *tailer {
 	s := w.session.s
 	f := &tailer{s: s, r: w.r, origin: w.origin, watchers: []*watcher{w}, moved: true}
@@ -174,7 +174,7 @@ func (f *tailer) read(ctx context.Context, node base.StoreID, req *pb.FollowChan
 			return
 		}
 		silent.Reset(heartbeat + linkTimeout)
-		p, err := next(r, need == 0) // idle links hold no room
+		p, err := next(r, need == 0) // idle links hold no memory
 		silent.Stop()
 		if err == nil {
 			need = p.need
@@ -192,7 +192,7 @@ func (f *tailer) read(ctx context.Context, node base.StoreID, req *pb.FollowChan
 	}
 }
 
-// reserve returns a room for the next response. It returns nil if ctx has ended, or if it has ended the follower for lack of memory.
+// reserve returns a reservation for the next response. It returns nil if ctx has ended, or if it has ended the tailer for lack of memory.
 func (f *tailer) reserve(ctx context.Context, pool *pool, bytes int) (r *reservation) {
 	var address string
 	f.locked(ctx, func() {
@@ -219,7 +219,7 @@ func (f *tailer) reserve(ctx context.Context, pool *pool, bytes int) (r *reserva
 	return nil
 }
 
-// keepOnlyLocked gives the watchers of all other principals followers of their own.
+// keepOnlyLocked gives the watchers of all other principals tailers of their own.
 func (f *tailer) keepOnlyLocked(principal string) {
 	f.watchers = slices.DeleteFunc(f.watchers, func(w *watcher) bool {
 		isOther := w.caller.Principal != principal
@@ -242,7 +242,7 @@ func (f *tailer) locked(ctx context.Context, do func()) {
 	}
 }
 
-// awaitTurn waits until the follower may read. It returns false if ctx has ended.
+// awaitTurn waits until the tailer may read. It returns false if ctx has ended.
 func (f *tailer) awaitTurn(ctx context.Context) bool {
 	f.r.mu.Lock()
 	if !f.pausedSince.IsZero() && f.turn == nil {
@@ -367,7 +367,7 @@ func (f *tailer) publishLocked(b *batch) {
 	b.tailer, f.pausedSince, f.last, f.message = f, time.Now(), b, message{}
 	b.mayHide = f.r.span.MeetsKeyspaceRoot() && slices.ContainsFunc(b.parts, namesKeyspace)
 	b.pack(f.s.cfg.Cluster, f.origin)
-	// A queue that lags may grow only by batches that the pool counts. The room must not change once a watcher has it.
+	// A queue that lags may grow only by batches that the pool counts. The reservation must not change once a watcher has it.
 	lags := len(f.joiners) > 0 || slices.ContainsFunc(f.watchers, func(w *watcher) bool { return w.queue.lag() > 0 })
 	isCounted := !lags || b.reservation.reserve()
 	fits := func(q queue) bool {
@@ -395,7 +395,7 @@ func (f *tailer) publishLocked(b *batch) {
 	}
 }
 
-// enqueueLocked queues a batch for the watchers that accept it and have memory for it. The others get followers of their own.
+// enqueueLocked queues a batch for the watchers that accept it and have memory for it. The others get tailers of their own.
 func (f *tailer) enqueueLocked(b *batch, accepts func(*watcher) bool) {
 	reservations := copies{of: b.reservation}
 	defer reservations.release()
@@ -417,7 +417,7 @@ func (f *tailer) positionsLocked() (at feed.Map[feed.Position]) {
 	return at
 }
 
-// hasPassedLocked reports whether the follower has all that a reader at some positions has.
+// hasPassedLocked reports whether the tailer has all that a reader at some positions has.
 func (f *tailer) hasPassedLocked(positions feed.Map[feed.Position]) bool {
 	for _, p := range positions {
 		for _, own := range f.pieces.Within(p.Start, p.End) {
@@ -429,19 +429,19 @@ func (f *tailer) hasPassedLocked(positions feed.Map[feed.Position]) bool {
 	return true
 }
 
-// lagsLocked reports whether the follower has changes left to read, or waits for blocked watchers. Its marks do not show that.
+// lagsLocked reports whether the tailer has changes left to read, or waits for blocked watchers. Its marks do not show that.
 func (f *tailer) lagsLocked() bool {
 	isBlocked := !f.pausedSince.IsZero() && time.Since(f.pausedSince) > markEvery
 	return isBlocked || slices.Contains(slices.Collect(maps.Values(f.behind)), true)
 }
 
-// wouldDelayLocked reports whether the watchers of another follower would get their changes later from this one.
+// wouldDelayLocked reports whether the watchers of another tailer would get their changes later from this one.
 func (f *tailer) wouldDelayLocked(other *tailer) bool {
 	state, _ := f.stateLocked()
 	return state != stateFollowing || f.starving.Load() > 0 || time.Since(f.marked) >= 2*heartbeat || f.lagsLocked() && !other.lagsLocked()
 }
 
-// joinLocked takes the next step towards one follower for the range (N9). It is called after a mark, when all keys have a position.
+// joinLocked takes the next step towards one tailer for the range (N9). It is called after a mark, when all keys have a position.
 func (f *tailer) joinLocked() {
 	isAhead := false
 	for _, w := range f.watchers {

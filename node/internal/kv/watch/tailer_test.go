@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
-// tails counts the links of all followers in the process, each of which reads one tail.
+// tails counts the links of all tailers in the process, each of which reads one tail.
 func tails() int {
 	stacks := make([]byte, 16<<20)
 	return bytes.Count(stacks[:runtime.Stack(stacks, true)], []byte("watch.(*follower).read("))
@@ -64,7 +64,7 @@ func TestWatchesThatBeginAmongWritesEndUpWithOneTailer(t *testing.T) {
 		c.check(load.CatchUp(c.ctx))
 		c.check(load.Check())
 		if load.Count(client.EventReset) > 0 {
-			t.Error("a watch had to begin anew")
+			t.Error("a watch had to begin again")
 		}
 	})
 }

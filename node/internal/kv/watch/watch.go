@@ -1,7 +1,7 @@
 // Package watch serves watches (docs/design/reads.md). A change takes this way from a replica to a client:
 //
 //	tail.go      reads the change log of a node with replicas, as soon as that grows
-//	link.go      connects a tail to a follower, on the same node or from another
+//	link.go      connects a tail to a tailer, on the same node or from another
 //	tailer.go  follows one range for all its watchers on this node, and encodes each response once
 //	watcher.go   one watch, and its queue of responses
 //	session.go   one stream of a client, with one watch or many
@@ -102,8 +102,8 @@ type Service struct {
 	open      quota.Slots
 	createdMS atomic.Uint64 // 0 until a watch has needed it
 	watches   sync.Map      // listed, as keys
-	// A follower holds room while it waits for another node. With one budget, two nodes could each wait for the other.
-	// The clients have one pool for followers that have caught up, and one for the others and feeds.
+	// A tailer holds memory while it waits for another node. With one budget, two nodes could each wait for the other.
+	// The clients have one pool for tailers that have caught up, and one for the others and feeds.
 	forCurrent, forCatchUp, forNodes *pool
 	manifests                        *semaphore.Weighted // capacity 1; see withManifests
 

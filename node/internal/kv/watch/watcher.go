@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// maxQueued is the cost by which a watcher may lag behind the fastest watcher of its follower.
+	// maxQueued is the cost by which a watcher may lag behind the fastest watcher of its tailer.
 	maxQueued = 2 * pollBytes
 	// responseOverhead is about the memory of a response beside its events and positions.
 	responseOverhead = 512
@@ -67,17 +67,17 @@ func (r *response) after(skip feed.Map[feed.Position]) *response {
 	return own
 }
 
-// batch is a response as its follower has published it.
+// batch is a response as its tailer has published it.
 type batch struct {
 	response
 	reservation *reservation // of the principal that has paid for reading it
 	tailer      *tailer
-	mayHide     bool   // a fence may hide some of its events
+	mayHide     bool   // a row guard may hide some of its events
 	lost        string // why the response is a reset; "" if it is not
 	sent        bool   // to some watcher; guarded by watchedRange.mu
 }
 
-// markSent lets the follower read on.
+// markSent lets the tailer read on.
 func (b *batch) markSent() {
 	f := b.tailer
 	f.r.mu.Lock()
@@ -93,7 +93,7 @@ type queued struct {
 	batch       *batch
 	reservation *reservation // of the watcher's principal; the item is one of its users
 	own         *response
-	unfiltered  bool // it has yet to pass the watcher's fence
+	unfiltered  bool // it has yet to pass the watcher's row guard
 }
 
 type queue []queued
@@ -141,7 +141,7 @@ type watcher struct {
 	origin      uint32
 	at          feed.Map[feed.Position] // behind the responses that the session has taken
 	hasCursor   bool                    // at is a position in this cluster (N6)
-	skip        feed.Map[feed.Position] // see follower; nil once that has passed it
+	skip        feed.Map[feed.Position] // see tailer; nil once that has passed it
 	queue       queue
 	isFull      bool  // the session has not asked for another response yet
 	isFiltering bool  // see filterLocked
@@ -166,7 +166,7 @@ func (ss *session) open(ctx context.Context, id uint64, req *pb.WatchRequest, ca
 	return w, nil
 }
 
-// begin gives the watcher its first follower. The checks before that may need other nodes.
+// begin gives the watcher its first tailer. The checks before that may need other nodes.
 func (w *watcher) begin(ctx context.Context, cursor feed.Cursor) {
 	s, r := w.session.s, w.r
 	b, err := s.checkOrigin(ctx, r.span, cursor)
@@ -219,7 +219,7 @@ func (w *watcher) close() {
 	w.done()
 }
 
-// leaveLocked drops the queue, and removes the watcher from its follower. That ends with its last watcher.
+// leaveLocked drops the queue, and removes the watcher from its tailer. That ends with its last watcher.
 func (w *watcher) leaveLocked() {
 	if f := w.tailer; f != nil {
 		f.watchers = slices.DeleteFunc(f.watchers, func(other *watcher) bool { return other == w })
@@ -231,7 +231,7 @@ func (w *watcher) leaveLocked() {
 	w.tailer = nil
 }
 
-// goAloneLocked drops the queue, and has a new follower read it again once the session asks for more. The caller must remove the
+// goAloneLocked drops the queue, and has a new tailer read it again once the session asks for more. The caller must remove the
 // watcher from the old one.
 func (w *watcher) goAloneLocked() {
 	w.queue.clear()

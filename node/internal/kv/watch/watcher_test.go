@@ -86,10 +86,10 @@ func TestATailerLeavesItsOwnReplicaWhenThatStalls(t *testing.T) {
 		select {
 		case node := <-dialed:
 			if node != 2 {
-				t.Errorf("the follower has turned to %s, want n2", node)
+				t.Errorf("the tailer has turned to %s, want n2", node)
 			}
 		case <-time.After(time.Minute):
-			t.Error("the follower still waits for its own replica")
+			t.Error("the tailer still waits for its own replica")
 		}
 	})
 }
@@ -108,7 +108,7 @@ func (f gatedRowGuard) Filter(context.Context) func(wire.Span) (bool, error) {
 	}
 }
 
-// rig is a session whose watchers have followers without links. A test publishes their batches.
+// rig is a session whose watchers have tailers without links. A test publishes their batches.
 type rig struct {
 	*sharedSession
 	t *testing.T
@@ -122,7 +122,7 @@ func newRig(t *testing.T) rig {
 
 const rigCredit = 8 << 10
 
-// watch adds a watcher of all keys, whose follower has caught up.
+// watch adds a watcher of all keys, whose tailer has caught up.
 func (g rig) watch(caller Caller) *watcher {
 	if err := g.s.takeSlot(caller); err != nil {
 		g.t.Fatal(err)
@@ -138,7 +138,7 @@ func (g rig) watch(caller Caller) *watcher {
 	return w
 }
 
-// publish gives the follower of a watcher a put of each key, and a mark.
+// publish gives the tailer of a watcher a put of each key, and a mark.
 func (g rig) publish(w *watcher, keys ...string) {
 	w.r.mu.Lock()
 	defer w.r.mu.Unlock()
@@ -172,7 +172,7 @@ func TestAWatchThatWaitsForItsFenceHoldsUpNoOther(t *testing.T) {
 		g.publish(failing, base.KeyspaceRoot+"row")
 		g.publish(other, "a")
 		if d := g.deliveries(); len(d) != 1 || d[0].Ids[0] != other.id {
-			t.Errorf("while the fence waits, got %v; want only the put of the other watch", d)
+			t.Errorf("while the row guard waits, got %v; want only the put of the other watch", d)
 		}
 		close(open)
 		got := map[uint64][]*pb.WatchDelivery{}
@@ -184,18 +184,18 @@ func TestAWatchThatWaitsForItsFenceHoldsUpNoOther(t *testing.T) {
 			t.Errorf("got %v, starved since %v; want two responses without events", d, guarded.starved.Load())
 		}
 		if d := got[failing.id]; len(d) != 1 || codes.Code(d[0].Code) != codes.PermissionDenied {
-			t.Errorf("got %v, want only the error of the fence", d)
+			t.Errorf("got %v, want only the error of the row guard", d)
 		}
 	})
 }
 
-// share returns watchers of some principals that have one follower.
+// share returns watchers of some principals that have one tailer.
 func (g rig) share(principals ...string) (all []*watcher) {
 	for _, principal := range principals {
 		w := g.watch(Caller{Principal: principal})
 		w.r.history, all = emptyHistory(w.r.span), append(all, w)
 		if g.publish(w); w.tailer != all[0].tailer {
-			g.t.Fatalf("%s has a follower of its own", principal)
+			g.t.Fatalf("%s has a tailer of its own", principal)
 		}
 	}
 	g.deliveries()
@@ -300,11 +300,11 @@ func TestAWatcherThatIsCurrentJoinsNoTailerThatLags(t *testing.T) {
 				lag(slow.tailer)
 				g.publish(current)
 				if g.publish(later); current.tailer == slow.tailer || later.tailer != current.tailer {
-					t.Fatal("the current watchers must share a follower, but not the one that lags")
+					t.Fatal("the current watchers must share a tailer, but not the one that lags")
 				}
 				clear(slow.tailer.behind)
 				if g.publish(slow); slow.tailer != current.tailer {
-					t.Error("the slow watcher has caught up, but keeps its own follower")
+					t.Error("the slow watcher has caught up, but keeps its own tailer")
 				}
 			})
 		})

@@ -190,7 +190,7 @@ func TestLocksHideWhatTheCallerMayNotRead(t *testing.T) {
 		t.Errorf("%v, %v", resp, err)
 	}
 	if err := v.redact(pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{Key: []byte("secret")}, resp); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a question about a hidden key: %v", err)
+		t.Errorf("a request about a hidden key: %v", err)
 	}
 }
 

@@ -15,7 +15,7 @@ import (
 type callAtRowGuard struct {
 	*authorization
 	audit  auditor
-	denied atomic.Bool // the fence has recorded a denial of the call
+	denied atomic.Bool // the row guard has recorded a denial of the call
 }
 
 func (c *callAtRowGuard) IsAdmin() bool { return c.unrestricted() }

@@ -43,7 +43,7 @@ type Viewer struct {
 	// Name is the principal or the node; empty if the caller has no name.
 	Name  string
 	Admin bool
-	// Scope is equal for viewers who may see the same, and changes with their rights. Such viewers share answers.
+	// Scope is equal for viewers who may see the same, and changes with their rights. Such viewers share responses.
 	Scope string
 	// Client makes calls in the name of the viewer.
 	Client pb.AdminServiceClient

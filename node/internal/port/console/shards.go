@@ -16,7 +16,7 @@ const (
 	// A page of shards ends with the call that reaches either bound.
 	pageShards = 20_000
 	pageBytes  = 4 << 20
-	// callShards keeps an answer with the longest keys below 4 MiB.
+	// callShards keeps a response with the longest keys below 4 MiB.
 	callShards = 250
 	// busiestShards is the most that Top returns.
 	busiestShards = 1000

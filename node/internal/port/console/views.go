@@ -25,7 +25,7 @@ import (
 	"github.com/shardd/shardd/internal/verdict"
 )
 
-// readTimeout bounds the calls behind one view. The node gives a whole answer 10 s.
+// readTimeout bounds the calls behind one view. The node gives a whole response 10 s.
 const readTimeout = 8 * time.Second
 
 // views has what the page can show. A view returns its content, and for how many intervals that stays fresh.
@@ -307,7 +307,7 @@ func (r reader) encryption(ctx context.Context) (any, int, error) {
 	return object{"nodes": nodes}, max(5, mostFiles/filesPerInterval, len(nodes)/nodesPerInterval), err
 }
 
-// shard asks its questions at the same time, because a shard in trouble lets some of them run into the time-out.
+// shard asks its requests at the same time, because a shard in trouble lets some of them run into the time-out.
 func (r reader) shard(ctx context.Context) (any, int, error) {
 	var why, log, hot object
 	var wg sync.WaitGroup
@@ -408,7 +408,7 @@ func (n askedNode) Findings(ctx context.Context) (*pb.HealthResponse, error) {
 type object = map[string]any
 
 // toObject returns a message with the field names of admin.proto. Unlike protojson it keeps numbers as numbers, and shows
-// bytes as keys: in the answers that the console passes on, all bytes are routing keys.
+// bytes as keys: in the responses that the console passes on, all bytes are routing keys.
 func toObject(message proto.Message) object {
 	m := message.ProtoReflect()
 	out := object{}
@@ -464,7 +464,7 @@ func keyText(key []byte) string {
 	return text
 }
 
-// part returns one of several answers in a view, or its error: the others are still worth showing.
+// part returns one of several responses in a view, or its error: the others are still worth showing.
 func part(m proto.Message, err error) object {
 	if err != nil {
 		return errorObject(err)

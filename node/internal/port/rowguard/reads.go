@@ -91,7 +91,7 @@ func behind(r region, last, next []byte, reverse bool) []byte {
 	return slices.MaxFunc([][]byte{append(slices.Clip(r.Start), 0xff), last, next}, bytes.Compare)
 }
 
-// statusOf returns the status of a call that the fence has stopped.
+// statusOf returns the status of a call that the row guard has stopped.
 func statusOf(err error) error {
 	if isDenial(err) {
 		return rpc.WithOutcome(codes.PermissionDenied, rpc.NotDone, err.Error())
@@ -99,7 +99,7 @@ func statusOf(err error) error {
 	return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, lookUpFailed(err))
 }
 
-// Unary runs a call that reads or writes keys. Read snapshots do not use the router, so it fences their reads itself.
+// Unary runs a call that reads or writes keys. Read snapshots do not use the router, so it guards their reads itself.
 func (g Gate) Unary(ctx context.Context, req any, next grpc.UnaryHandler) (any, error) {
 	switch req := req.(type) {
 	case *pb.GetInViewRequest:
@@ -176,16 +176,16 @@ func (g Gate) filterViewPage(ctx context.Context, req *pb.ScanViewRequest, page 
 	return nil
 }
 
-// Watch is the fence as one watch meets it. It implements watch.RowGuard.
+// Watch is the row guard as one watch meets it. It implements watch.RowGuard.
 type Watch struct{ read *rangeRead }
 
-// Watch returns the fence of a watch of user keys.
+// Watch returns the row guard of a watch of user keys.
 func (g Gate) Watch(start, end []byte) Watch {
 	return Watch{g.read("Watch", wire.UserSpan(start, end), true)}
 }
 
-// Changes returns the fence of a feed of user keys. A feed reads the past, and the cluster no longer knows the keyspaces that were
-// deleted since. So this fence goes by the form of a key alone, and also hides a user's own keys of that form.
+// Changes returns the row guard of a feed of user keys. A feed reads the past, and the cluster no longer knows the keyspaces that were
+// deleted since. So this row guard goes by the form of a key alone, and also hides a user's own keys of that form.
 func (g Gate) Changes(start, end []byte) Watch {
 	read := g.read("Changes", wire.UserSpan(start, end), true)
 	read.byForm = true

@@ -7,7 +7,7 @@
 //   - Without an access document everybody is an admin, except for the keyspaces that have authentication enabled.
 //   - All other keys below base.KeyspaceRoot are ordinary keys.
 //
-// The fence stores nothing, and never reads or writes for a client. It changes operations before they run, and results afterwards.
+// The row guard stores nothing, and never reads or writes for a client. It changes operations before they run, and results afterwards.
 //
 //	fence.go      which rows belong to keyspaces, and who may reach them
 //	writes.go     operations on single keys, range deletions, batches and claims
@@ -29,7 +29,7 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// maxKnown bounds the keyspaces that a Fence remembers.
+// maxKnown bounds the keyspaces that a Guard remembers.
 const maxKnown = 1 << 14
 
 // Guard knows which rows belong to keyspaces. It is safe for concurrent use.
@@ -43,7 +43,7 @@ type Guard struct {
 	}
 }
 
-// New returns a Fence. member returns nil until the node has joined a cluster.
+// New returns a Row guard. member returns nil until the node has joined a cluster.
 func New(member func() (*router.Router, *catalog.Catalog)) *Guard {
 	f := &Guard{member: member}
 	f.mu.known = make(map[string]struct{})
@@ -142,7 +142,7 @@ type Access struct {
 	Denial   error     // nil if it is allowed
 }
 
-// Gate is the fence as one client meets it. It is safe for concurrent use if its Caller is.
+// Gate is the row guard as one client meets it. It is safe for concurrent use if its Caller is.
 type Gate struct {
 	guard *Guard
 	who   Caller
@@ -163,12 +163,12 @@ func (e deniedError) Error() string {
 		"at the node's etcd port, or use other keys", base.KeyspacePrefix(e.keyspace), e.keyspace)
 }
 
-// isDenial reports whether the fence has refused the caller, and has not merely failed.
+// isDenial reports whether the row guard has refused the caller, and has not merely failed.
 func isDenial(err error) bool {
 	return errors.As(err, new(deniedError)) || errors.As(err, new(passwordError))
 }
 
-// refusal returns the response to an operation that the fence has stopped. The operation has had no effect.
+// refusal returns the response to an operation that the row guard has stopped. The operation has had no effect.
 func refusal(err error) wire.Response {
 	if isDenial(err) {
 		return wire.Response{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte(err.Error())}

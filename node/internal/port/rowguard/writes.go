@@ -89,7 +89,7 @@ func (w *rewriter) add(ctx context.Context, i uint32, s wire.Sub) error {
 	return nil
 }
 
-// anchorSuffix ends the keys of anchors. The fence refuses to store such keys.
+// anchorSuffix ends the keys of anchors. The row guard refuses to store such keys.
 const anchorSuffix = "\x00\x00anchor"
 
 var errAnchorKey = fmt.Errorf("keys below %s that end with %q are reserved: use another key", base.KeyspaceRoot, anchorSuffix)
