@@ -53,7 +53,7 @@ func BenchmarkRepackedStore(b *testing.B) {
 	}
 	s.commit()
 	live := float64(compactsched.StoreBytes(s.e.db.Metrics()))
-	fmt.Printf("\n%5s %10s %12s %10s %9s %11s\n", "start", "most/live", "written/put", "swept/put", "rewrites", "blob files")
+	fmt.Printf("\n%5s %10s %12s %10s %9s %11s\n", "start", "most/live", "written/put", "copied/put", "rewrites", "blob files")
 	report := func(start, puts int) {
 		peak, written := disk.take()
 		m, put := s.e.db.Metrics(), float64(puts*valueBytes)

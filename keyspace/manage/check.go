@@ -372,7 +372,7 @@ func (c *checker) checkChanges(ctx context.Context) error {
 		case ch.At.Rev > c.newest:
 			c.problem("key %.128q has a change at revision %d, ahead of the head at revision %d", ch.Key, ch.At.Rev, h.Revision)
 		case ch.At.Compare(h.Purged) < 0:
-			c.problem("key %.128q has a change at revision %d, which the head says was swept", ch.Key, ch.At.Rev)
+			c.problem("key %.128q has a change at revision %d, which the head says was purged", ch.Key, ch.At.Rev)
 		default:
 			if c.unsettled(ch.Meta) && !ch.Live() && ch.At.Step >= h.Large.Next {
 				c.report.Bytes += rows.StoredSize(ch.Key, 0) // the head counts the deletion already

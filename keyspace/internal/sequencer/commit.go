@@ -153,7 +153,7 @@ func (g *group) prepare() {
 		}
 		if err := g.purge(s.host.Open, deletions); err != nil {
 			s.pausedUntil = g.sent + failurePause
-			s.host.Logger.Debug("cannot sweep a keyspace; will retry", "keyspace", s.host.Name, "err", err)
+			s.host.Logger.Debug("cannot purge the history of a keyspace; will retry", "keyspace", s.host.Name, "err", err)
 		}
 	}
 	g.tail = s.log.proposed

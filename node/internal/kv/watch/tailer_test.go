@@ -22,7 +22,7 @@ import (
 // tails counts the links of all tailers in the process, each of which reads one tail.
 func tails() int {
 	stacks := make([]byte, 16<<20)
-	return bytes.Count(stacks[:runtime.Stack(stacks, true)], []byte("watch.(*follower).read("))
+	return bytes.Count(stacks[:runtime.Stack(stacks, true)], []byte("watch.(*tailer).read("))
 }
 
 // withoutReplica returns the endpoint of a node that has no replica of the first shard.

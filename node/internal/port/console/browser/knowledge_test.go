@@ -189,7 +189,7 @@ func (s staged) Invoke(_ context.Context, method string, req, reply any, _ ...gr
 	return nil
 }
 
-func TestWhatTheConsoleKnowsOfPassingStates(t *testing.T) {
+func TestWhatTheConsoleKnowsOfTransientStates(t *testing.T) {
 	withFourAndTenNodes(t, func(t *testing.T, nodes int) {
 		s := staged{self: 1, count: uint64(nodes), job: new(atomic.Pointer[pb.Job])}
 		p := openTab(t, serve(t, s))
