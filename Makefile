@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-failover bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-overload bench-background bench-priority bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -97,9 +97,6 @@ bench-figures: ## the figures of docs/performance.md, docs/howto/sizing.md and t
 bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a CPU limit each; needs the right to create cgroups
 	cd bench/peers && go run . scale $(ARGS)
 
-bench-failover: ## time until puts succeed again after a kill, on slow nodes with 8,192 shards; needs the right to create cgroups; about 3 minutes
-	cd bench/peers && go run . failover $(ARGS)
-
 bench-degraded: ## service while one node is slow or half connected, beside etcd; as root, with iproute2 and nftables; about 45 minutes
 	cd bench/peers && go run . degraded $(ARGS)
 
@@ -141,10 +138,10 @@ pgo: ## renew the profile that guides the compiler, from updates and gets on 16 
 	$(PGO_KEYSPACES) --only get,puts --duration 8s --keys 20000
 	$(PGO_KEYSPACES) --only tool --duration 2s
 	cd bench/peers && go build -o ../../build/pgo/etcdnode ./etcdnode && go run . atomic --shardd ../../build/pgo/shardd \
-		--etcd ../../build/pgo/etcdnode --only cost --repeats 1 --profiles ../../build/pgo
+		--etcd ../../build/pgo/etcdnode --repeats 1 --profiles ../../build/pgo
 	go tool pprof -proto -output $(PROFILE) build/pgo/shardd build/pgo/*.pprof
 
-bench-atomic: ## batches over shards, hot keys, and transfers beside etcd's STM
+bench-atomic: ## CPU time of transactions across shards, beside etcd's STM
 	$(BUILD_AS_RELEASED)
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
 
@@ -162,17 +159,6 @@ bench-sdk: ## the packages for Python and Node.js beside bare gRPC, and beside e
 	$(BUILD_AS_RELEASED)
 	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
 	SDK_BIN=$(CURDIR)/build $(WITH_PACKAGES) python sdk/bench/run.py $(ARGS)
-
-bench-overload: ## goodput of puts at 0.5 to 3 times the capacity; as root, for the CPU limits; about 2 minutes
-	cd bench/peers && go run . overload $(ARGS)
-
-bench-background: ## gets and puts beside each kind of background work; ARGS=--slow-disk needs the right to create cgroups; about 6 minutes
-	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
-	cd bench/peers && go run . background --shardctl ../../build/shardctl $(ARGS)
-
-bench-priority: ## small puts alone and beside a bulk import; about 4 minutes
-	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
-	cd bench/peers && go run . priority --shardctl ../../build/shardctl $(ARGS)
 
 bench-secure: ## updates and gets with TLS and an access document beside a plain cluster; about 10 minutes
 	$(BUILD_AS_RELEASED)

@@ -14,7 +14,7 @@ import (
 // clients wait. Usually nobody waits for a follower. So on a busy worker, a follower leaves committed Puts and Deletes in its
 // apply queue until it has deferBytes of them, or for a little less than the settle time (pass_steady.go). It then applies them together.
 // A shard that takes part in two-phase commits defers these and batches too. Most of their records then come and go within one call, and
-// are never written. That takes a transfer from 0.61 to 0.53 of etcd's CPU time (peers atomic --only cost).
+// are never written. That takes a transfer from 0.61 to 0.53 of etcd's CPU time (make bench-atomic).
 //
 // To the rest of the store this looks like a slow apply worker, so no rule depends on it. Whatever waits for the follower ends
 // the delay at once: a read, a view, a request to park the replica, and any entry of another kind, such as the first entry of

@@ -66,7 +66,7 @@ func (p *pacer) fixLimit(bytesPerSecond uint64) {
 // adapt independently, and the flow control of the stream makes the slower one decide.
 //
 // The rate rises gradually, because the governor reacts only after a delay. If it begins at the governor's share, the p99 of gets beside
-// moves is about 3 times that alone, instead of under 2 (make bench-background ARGS=--slow-disk, whose repeats vary widely).
+// moves is about 3 times that alone, instead of under 2 (on a disk of 125 MB/s and 3,000 IOPS; repeats vary widely).
 func (p *pacer) adapt(priority Priority) {
 	a := &p.adaptation
 	a.Lock()

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,106 +8,165 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/sysinfo"
 )
 
-// What batches over several shards and transactions cost. Each comparison alternates within one run.
+// The CPU time of transactions across shards, compared with etcd's STM. It includes the time of the client, which is this process.
+// `make pgo` profiles the same load.
 
 type atomicConfig struct {
 	Shardd, Etcd string
 	Profiles     string
 	Repeats      int
 	Turn         time.Duration
-	Only         []string
 }
 
 const (
 	atomicShards = 16
-	bankAccounts = 1000
+	bankAccounts = 20_000
 	bankClients  = 64
 	bankBalance  = 1000
 )
 
 func atomicCommand() *cobra.Command {
 	cfg := atomicConfig{}
-	c := &cobra.Command{Use: "atomic", Short: "Batches over shards, hot keys, and transfers beside etcd's STM", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return runAtomic(cmd.Context(), cfg) }}
+	c := &cobra.Command{Use: "atomic", Short: "CPU time of transactions across shards, beside etcd's STM", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return inScratch(os.TempDir(), func(dir string) error { return runAtomic(cmd.Context(), cfg, dir) })
+		}}
 	f := c.Flags()
 	f.StringVar(&cfg.Shardd, "shardd", "", "the binary of shardd")
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
-	f.StringVar(&cfg.Profiles, "profiles", "", "write the nodes' CPU profiles of the part cost to this folder")
-	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each part")
+	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the Shardd nodes, taken in one further turn of each load")
+	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each load")
 	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one repeat")
-	f.StringArrayVar(&cfg.Only, "only", []string{"repeat", "hot", "bank", "cost", "counter", "readers"}, "run only this part; repeatable")
 	return c
 }
 
-type atomicPart func(ctx context.Context, cfg atomicConfig, dir string) error
-
-func runAtomic(ctx context.Context, cfg atomicConfig) error {
-	parts := map[string]atomicPart{
-		"repeat": measureRepeat, "hot": measureHot, "bank": besideEtcd(bankAccounts, measureBank),
-		"cost": besideEtcd(uniformAccounts, measureCost), "counter": measureCounter, "readers": measureReaders,
-	}
+func runAtomic(ctx context.Context, cfg atomicConfig, dir string) error {
 	if cfg.Repeats < 1 || cfg.Turn <= 0 {
 		return errors.New("--repeats and --turn must be positive")
 	}
-	fmt.Println(sysinfo.DescribeMachine())
-	for _, name := range cfg.Only {
-		if parts[name] == nil {
-			return fmt.Errorf("--only %s: want repeat, hot, bank, cost, counter or readers", name)
-		}
-		if err := inScratch(os.TempDir(), func(dir string) error { return parts[name](ctx, cfg, dir) }); err != nil {
-			return fmt.Errorf("%s: %w", name, err)
+	var splits [][]byte
+	for i := 1; i < atomicShards; i++ {
+		splits = append(splits, account(i*bankAccounts/atomicShards))
+	}
+	s, err := sharddCluster{binary: cfg.Shardd, dir: dir, splits: splits, flags: []string{"--balance=false", "--pprof"}}.start(ctx)
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	e, err := startEtcd(ctx, cfg.Etcd, dir)
+	if err != nil {
+		return err
+	}
+	defer e.close()
+	var accounts [][]byte
+	for i := range bankAccounts {
+		accounts = append(accounts, account(i))
+	}
+	for keys := range slices.Chunk(accounts, 100) {
+		if err := errors.Join(changeFirst(ctx, s.shardd, keys, len(keys)), changeFirstInEtcd(ctx, e, 0, keys, len(keys))); err != nil {
+			return fmt.Errorf("load: %w", err)
 		}
 	}
-	return nil
+	fmt.Println(sysinfo.DescribeMachine())
+	fmt.Println("\n| keys read | changed | a second | etcd | CPU of servers and client, ms | etcd | of etcd |\n|--:|--:|--:|--:|--:|--:|--:|")
+	if err := compareTransactions(ctx, cfg, s, e, 2, 2); err != nil {
+		return err
+	}
+	return compareTransactions(ctx, cfg, s, e, 8, 1)
+}
+
+// compareTransactions prints the row for transactions that read so many random accounts, and change some of them.
+func compareTransactions(ctx context.Context, cfg atomicConfig, s, e *system, read, changed int) error {
+	ours := &atomicSide{system: s, op: func(int) error { return changeFirst(ctx, s.shardd, randomAccounts(read), changed) }}
+	theirs := &atomicSide{system: e, op: func(c int) error { return changeFirstInEtcd(ctx, e, c, randomAccounts(read), changed) }}
+	sides := []*atomicSide{ours, theirs}
+	for range cfg.Repeats {
+		for _, i := range rand.Perm(len(sides)) {
+			if err := sides[i].turn(cfg.Turn); err != nil {
+				return err
+			}
+		}
+	}
+	fmt.Printf("| %d | %d | %.0f | %.0f | %.3f | %.3f | %.2f |\n", read, changed, median(ours.rate), median(theirs.rate),
+		median(ours.cpu), median(theirs.cpu), median(ours.cpu)/median(theirs.cpu))
+	if cfg.Profiles == "" {
+		return nil
+	}
+	const length = 4 * time.Second
+	var profiler errgroup.Group
+	profiler.Go(func() error { return s.profile(ctx, cfg.Profiles, fmt.Sprint("read", read), length) })
+	_, err := new(samples).turn(bankClients, length, ours.op)
+	return errors.Join(err, profiler.Wait())
+}
+
+// atomicSide is one system under one load.
+type atomicSide struct {
+	*system
+	op        operation
+	rate, cpu []float64 // of each turn; cpu is in milliseconds per transaction
+}
+
+func (s *atomicSide) turn(d time.Duration) error {
+	before, _, err := s.use()
+	if err != nil {
+		return err
+	}
+	before += ownCPU()
+	var ops samples
+	rate, err := ops.turn(bankClients, d, s.op)
+	if err != nil {
+		return err
+	}
+	after, _, err := s.use()
+	s.rate = append(s.rate, rate)
+	s.cpu = append(s.cpu, milliseconds(after+ownCPU()-before)/float64(len(ops.latencies)))
+	return err
 }
 
 func account(i int) []byte { return fmt.Appendf(nil, "account/%06d", i) }
 
-// startAccounts starts a cluster whose shards divide so many accounts evenly.
-func startAccounts(ctx context.Context, binary, dir string, accounts int) (*system, error) {
-	var splits [][]byte
-	for i := 1; i < atomicShards; i++ {
-		splits = append(splits, account(i*accounts/atomicShards))
+func randomAccounts(n int) (keys [][]byte) {
+	for range n {
+		keys = append(keys, account(rand.IntN(bankAccounts)))
 	}
-	return sharddCluster{binary: binary, dir: dir, splits: splits, flags: []string{"--balance=false", "--pprof"}}.start(ctx)
+	return keys
 }
 
-// samples holds the turns of one side.
-type samples struct{ latencies []time.Duration }
+// changeFirst reads keys in one round trip, and changes the first n of them.
+func changeFirst(ctx context.Context, db *client.DB, keys [][]byte, n int) error {
+	return db.Update(ctx, func(tx *client.Txn) error {
+		values, err := tx.MultiGet(keys)
+		for i := 0; i < n && err == nil; i++ {
+			err = tx.Put(keys[i], []byte(moved(string(values[i].Bytes), 1-i%2*2)))
+		}
+		return err
+	})
+}
 
-// turn calls op from so many goroutines for a time, each at least once, and returns the rate of this turn.
-func (t *samples) turn(clients int, d time.Duration, op func(client int) error) (float64, error) {
-	began, before := time.Now(), len(t.latencies)
-	errs, latencies := make([]error, clients), make([][]time.Duration, clients)
-	var wg sync.WaitGroup
-	for c := range clients {
-		wg.Go(func() {
-			for from := time.Now(); (from.Sub(began) < d || latencies[c] == nil) && errs[c] == nil; from = time.Now() {
-				errs[c] = op(c)
-				latencies[c] = append(latencies[c], time.Since(from))
+func changeFirstInEtcd(ctx context.Context, e *system, caller int, keys [][]byte, n int) error {
+	var names []string
+	for _, key := range keys {
+		names = append(names, string(key))
+	}
+	_, err := concurrency.NewSTM(e.etcd[caller%len(e.etcd)], func(stm concurrency.STM) error {
+		for i, name := range names {
+			if value := stm.Get(name); i < n {
+				stm.Put(name, moved(value, 1-i%2*2))
 			}
-		})
-	}
-	wg.Wait()
-	took := time.Since(began)
-	t.latencies = append(t.latencies, slices.Concat(latencies...)...)
-	return float64(len(t.latencies)-before) / took.Seconds(), cmp.Or(errs...)
-}
-
-func (t *samples) percentile(p int) time.Duration {
-	slices.Sort(t.latencies)
-	return t.latencies[len(t.latencies)*p/100].Round(time.Microsecond)
+		}
+		return nil
+	}, concurrency.WithAbortContext(ctx), concurrency.WithIsolation(concurrency.Serializable), concurrency.WithPrefetch(names...))
+	return err
 }
 
 // moved returns a balance after a transfer. An account that does not exist has bankBalance.
@@ -118,95 +176,4 @@ func moved(balance string, by int) string {
 		n = bankBalance
 	}
 	return strconv.Itoa(n + by)
-}
-
-// besideEtcd returns a part that runs measure on a cluster for so many accounts, and one of etcd.
-func besideEtcd(accounts int, measure func(ctx context.Context, cfg atomicConfig, s, e *system) error) atomicPart {
-	return func(ctx context.Context, cfg atomicConfig, dir string) error {
-		s, err := startAccounts(ctx, cfg.Shardd, dir, accounts)
-		if err != nil {
-			return err
-		}
-		defer s.close()
-		e, err := startEtcd(ctx, cfg.Etcd, dir)
-		if err != nil {
-			return err
-		}
-		defer e.close()
-		return measure(ctx, cfg, s, e)
-	}
-}
-
-// measureBank moves money between random accounts. Both systems read the two accounts in one round trip.
-func measureBank(ctx context.Context, cfg atomicConfig, s, e *system) error {
-	transfers := [2]func(c int, from, to []byte, attempts *int64) error{
-		func(c int, from, to []byte, attempts *int64) error {
-			_, err := concurrency.NewSTM(e.etcd[c%len(e.etcd)], func(stm concurrency.STM) error {
-				*attempts++
-				stm.Put(string(from), moved(stm.Get(string(from)), -1))
-				stm.Put(string(to), moved(stm.Get(string(to)), 1))
-				return nil
-			}, concurrency.WithAbortContext(ctx), concurrency.WithIsolation(concurrency.Serializable),
-				concurrency.WithPrefetch(string(from), string(to)))
-			return err
-		},
-		func(_ int, from, to []byte, attempts *int64) error {
-			return s.shardd.Update(ctx, func(tx *client.Txn) error {
-				*attempts++
-				v, err := tx.MultiGet([][]byte{from, to})
-				if err != nil {
-					return err
-				}
-				return errors.Join(tx.Put(from, []byte(moved(string(v[0].Bytes), -1))), tx.Put(to, []byte(moved(string(v[1].Bytes), 1))))
-			})
-		},
-	}
-	fmt.Println("\n| accounts | system | transfers/s | of etcd | tries of a transfer | most tries | p50 | p99 | server CPU per transfer, ms |\n" +
-		"|--:|---|--:|--:|--:|--:|--:|--:|--:|")
-	systems := [2]*system{e, s}
-	for _, accounts := range []int{bankAccounts, 10} {
-		var attempts [2]atomic.Int64
-		var most [2][bankClients]int64
-		var sides [2]turns
-		var all [2]samples
-		for range cfg.Repeats {
-			for _, side := range rand.Perm(2) {
-				turn, err := sides[side].measure(systems[side], bankClients, cfg.Turn, func(c int) error {
-					from, step, n := rand.IntN(accounts), bankAccounts/accounts, int64(0)
-					to := (from + 1 + rand.IntN(accounts-1)) % accounts
-					err := transfers[side](c, account(from*step), account(to*step), &n)
-					attempts[side].Add(n)
-					most[side][c] = max(most[side][c], n)
-					return err
-				})
-				if err != nil {
-					return err
-				}
-				all[side].latencies = append(all[side].latencies, turn.latencies...)
-			}
-		}
-		for i, name := range []string{"etcd " + dependency(cfg.Etcd, "go.etcd.io/etcd/server/v3"), "shardd"} {
-			t, rate := &all[i], median(sides[i].rate)
-			fmt.Printf("| %d | %s | %.0f | %.2f | %.2f | %d | %s | %s | %.2f |\n", accounts, name, rate, rate/median(sides[0].rate),
-				float64(attempts[i].Load())/float64(len(t.latencies)), slices.Max(most[i][:]), t.percentile(50), t.percentile(99),
-				median(sides[i].cpu))
-		}
-	}
-	return checkBank(ctx, s.shardd)
-}
-
-// checkBank fails if money was made or lost.
-func checkBank(ctx context.Context, db *client.DB) error {
-	off := 0
-	for row, err := range db.All().Scan(ctx) {
-		n, nerr := strconv.Atoi(string(row.Value))
-		if err = errors.Join(err, nerr); err != nil {
-			return err
-		}
-		off += n - bankBalance
-	}
-	if off != 0 {
-		return fmt.Errorf("the sum of all accounts is off by %d", off)
-	}
-	return nil
 }

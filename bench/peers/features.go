@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/internal/sysinfo"
 )
@@ -292,6 +293,8 @@ type rowSide struct {
 	callers int
 	// watching says that watches stay open between the turns, so that the servers may never be idle.
 	watching bool
+	// background, if set, is repeated during each turn. It is not timed.
+	background func() error
 
 	op         operation
 	cpu        time.Duration // of the servers
@@ -318,7 +321,15 @@ func (s *rowSide) turn(ctx context.Context, d time.Duration, settle bool) (float
 		return 0, err
 	}
 	var ops samples
+	var background errgroup.Group
+	if s.background != nil {
+		background.Go(func() error {
+			_, err := new(samples).turn(1, d, func(int) error { return s.background() })
+			return err
+		})
+	}
 	rate, err := ops.turn(s.callers, d, s.op)
+	err = errors.Join(err, background.Wait())
 	if err == nil && settle && !s.watching {
 		_, err = s.store.settle(ctx)
 	}

@@ -144,6 +144,16 @@ func (c featuresConfig) newTable(name tableName) *table {
 	return t
 }
 
+// randomText returns letters that do not compress well.
+func randomText(n int) []byte {
+	const letters = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_"
+	text := make([]byte, n)
+	for i := range text {
+		text[i] = letters[rand.IntN(len(letters))]
+	}
+	return text
+}
+
 func (t *table) prefix() string   { return string(t.name) + "/" }
 func (t *table) key(i int) string { return fmt.Sprintf("%s/%07d", t.name, i) }
 func (t *table) anyKey() string   { return t.key(rand.IntN(t.rows)) }

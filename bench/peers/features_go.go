@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/lock"
 	"github.com/shardd/shardd/e2e/workload"
@@ -176,6 +177,14 @@ func (a *goAPI) mirror(ctx context.Context, prefix string) (int, error) {
 	}
 	defer m.Close()
 	return m.Len(), nil
+}
+
+func (a *goAPI) backUpAll(ctx context.Context) error {
+	job, err := a.store.admin.CreateBackup(ctx, &pb.BackupSpec{Url: newName()})
+	if err == nil {
+		_, err = a.store.admin.WaitBackup(ctx, job.GetId(), nil)
+	}
+	return err
 }
 
 // position starts a continuous backup of the prefix, and returns the cursor of its latest restore point.

@@ -85,6 +85,11 @@ type (
 	connector interface {
 		connect(ctx context.Context, key string) (bytes int, err error)
 	}
+	// backupTaker backs up the whole cluster, and returns when the backup is complete.
+	backupTaker interface {
+		getter
+		backUpAll(ctx context.Context) error
+	}
 	// archiver moves all rows of a store, which has only the prefix, to and from files. Each name is new, or comes from backup or export.
 	archiver interface {
 		export(ctx context.Context, prefix, name string) error
@@ -210,6 +215,7 @@ func features() []feature {
 		{name: "many-shards/update", table: spreadTable, load: update.by(many), baseline: stm},
 		{name: "many-shards/connect", table: spreadTable, load: connect},
 
+		{name: "get/during-backups", table: bulkTable, load: duringBackups(get.by(many)), baseline: "the same gets alone", instead: new(get.by(many))},
 		{name: "export", table: bulkTable, load: repeating(export), baseline: "etcdctl get"},
 		{name: "backup", table: bulkTable, load: repeating(backup), baseline: "etcdctl snapshot save"},
 		{name: "restore", table: bulkTable, load: using(restores[archiver]), baseline: "etcdutl snapshot restore, for three members"},
@@ -279,6 +285,14 @@ func betweenWrites(l load) load {
 			return op(caller)
 		}, err
 	}}
+}
+
+// duringBackups takes one backup after the other during each turn. The rate of the load shows how far the governor slows them down.
+func duringBackups(l load) load {
+	return using(func(ctx context.Context, api backupTaker, s *rowSide) (operation, error) {
+		s.background = func() error { return api.backUpAll(ctx) }
+		return l.begin(ctx, api, s)
+	})
 }
 
 func putWithTTL(ctx context.Context, api expirer, t *table) error {

@@ -21,7 +21,7 @@ func TestEachFeatureAndInterfaceHasItsRows(t *testing.T) {
 			t.Errorf("no interface has the feature %s", f.name)
 		}
 	}
-	for name, want := range map[string]int{"go": 46, "grpc": 43, "http": 33, "etcd": 40, "shardctl": 27, "node": 39, "python": 39} {
+	for name, want := range map[string]int{"go": 47, "grpc": 43, "http": 33, "etcd": 40, "shardctl": 27, "node": 39, "python": 39} {
 		if ofInterface[name] != want {
 			t.Errorf("%s has %d rows, want %d", name, ofInterface[name], want)
 		}

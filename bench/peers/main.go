@@ -7,14 +7,10 @@
 //	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
 //	peers aged --dir DIR           rates and costs of a store that is overwritten again and again, beside another build and etcd
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
-//	peers atomic                   batches over shards, hot keys, and transfers beside etcd's STM
+//	peers atomic                   CPU time of transactions across shards, beside etcd's STM
 //	peers features                 every feature through every interface, beside etcd
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
-//	peers overload                 goodput of puts as the offered load rises above the capacity
-//	peers priority                 latency of small puts beside a bulk import
-//	peers background               latency of gets and puts beside each kind of background work, also on a slow disk
-//	peers failover                 time until puts succeed again after one of three slow nodes is killed
 //	peers degraded                 service while one of three nodes is slow or half connected, beside etcd
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
@@ -37,7 +33,7 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand(), featuresCommand(), agedCommand())
-	root.AddCommand(overloadCommand(), priorityCommand(), backgroundCommand(), failoverCommand(), degradedCommand())
+	root.AddCommand(degradedCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)

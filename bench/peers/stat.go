@@ -1,8 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
+	"sync"
+	"time"
 )
 
 // stat is a figure over repeats.
@@ -59,4 +62,29 @@ func (s stat) spread() string {
 	return fmt.Sprintf("%.2f (%.2f-%.2f)", s.Median, s.Min, s.Max)
 }
 
-func (s stat) inWords() string { return fmt.Sprintf("%.2f (%.2f to %.2f)", s.Median, s.Min, s.Max) }
+// samples holds the turns of one side.
+type samples struct{ latencies []time.Duration }
+
+// turn calls op from so many goroutines for a time, each at least once, and returns the rate of this turn.
+func (t *samples) turn(clients int, d time.Duration, op func(client int) error) (float64, error) {
+	began, before := time.Now(), len(t.latencies)
+	errs, latencies := make([]error, clients), make([][]time.Duration, clients)
+	var wg sync.WaitGroup
+	for c := range clients {
+		wg.Go(func() {
+			for from := time.Now(); (from.Sub(began) < d || latencies[c] == nil) && errs[c] == nil; from = time.Now() {
+				errs[c] = op(c)
+				latencies[c] = append(latencies[c], time.Since(from))
+			}
+		})
+	}
+	wg.Wait()
+	took := time.Since(began)
+	t.latencies = append(t.latencies, slices.Concat(latencies...)...)
+	return float64(len(t.latencies)-before) / took.Seconds(), cmp.Or(errs...)
+}
+
+func (t *samples) percentile(p int) time.Duration {
+	slices.Sort(t.latencies)
+	return t.latencies[len(t.latencies)*p/100].Round(time.Microsecond)
+}

@@ -7,10 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"time"
-
-	"golang.org/x/sys/unix"
 )
 
 const cgroupRoot = "/sys/fs/cgroup"
@@ -52,38 +49,6 @@ func NewCPUCgroup(name string, quota, period time.Duration) (*Cgroup, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("limit a cgroup to %s in %s: %w; Linux accepts a quota from 1ms, and a period from 1ms to 1s",
 			quota, period, err), g.Remove())
-	}
-	return g, nil
-}
-
-// NewDiskCgroup creates a cgroup whose processes may read and write so much each second on the disk that holds dir. The caller must
-// Remove it.
-func NewDiskCgroup(name, dir string, bytes, operations int) (*Cgroup, error) {
-	var st unix.Stat_t
-	if err := unix.Stat(dir, &st); err != nil {
-		return nil, fmt.Errorf("find the disk of %s: %w", dir, err)
-	}
-	disk := fmt.Sprintf("%d:%d", unix.Major(uint64(st.Dev)), unix.Minor(uint64(st.Dev)))
-	if whole, err := os.ReadFile("/sys/dev/block/" + disk + "/../dev"); err == nil { // dir is on a partition
-		disk = strings.TrimSpace(string(whole))
-	}
-	controller := "io"
-	if _, err := os.Stat(filepath.Join(cgroupRoot, "blkio")); err == nil {
-		controller = "blkio"
-	}
-	g, err := newCgroup(name, controller, "blkio.throttle.read_bps_device", "io.max")
-	if err != nil {
-		return nil, err
-	}
-	if g.v1 {
-		for limit, n := range map[string]int{"read_bps": bytes, "write_bps": bytes, "read_iops": operations, "write_iops": operations} {
-			err = errors.Join(err, g.write("blkio.throttle."+limit+"_device", fmt.Sprint(disk, " ", n)))
-		}
-	} else {
-		err = g.write("io.max", fmt.Sprintf("%s rbps=%d wbps=%[2]d riops=%d wiops=%[3]d", disk, bytes, operations))
-	}
-	if err != nil {
-		return nil, errors.Join(fmt.Errorf("limit the disk of %s: %w; use a directory on a block device", dir, err), g.Remove())
 	}
 	return g, nil
 }

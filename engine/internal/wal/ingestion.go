@@ -20,7 +20,7 @@ import (
 
 // ingestionGrace is how long the flush that an ingestion waits for may still yield to requests. At full speed it saturates a slow disk.
 // With the grace, the p99 of gets beside moves is 2.0 times that alone, instead of 2.8, but single runs differ by more than that
-// (make bench-background ARGS=--slow-disk).
+// (on a disk of 125 MB/s and 3,000 IOPS).
 const ingestionGrace = 2 * time.Second
 
 // PrepareIngestion makes all commits durable, and ensures that no start replays an earlier write to the spans, or an earlier Raft

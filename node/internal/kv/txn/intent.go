@@ -13,7 +13,7 @@ import (
 // shard.Intent. Recheck: the leaders of the other shards repeat its reads, and log nothing. Commit: the rest is a plain batch. A crash
 // in between leaves nothing to recover. Nothing here waits for a lock. The batch then uses two-phase commit, which knows how to.
 //
-// This takes reading eight keys and changing one from 1.09 to 0.50 of etcd's CPU time (peers atomic --only cost).
+// This takes reading eight keys and changing one from 1.09 to 0.50 of etcd's CPU time (make bench-atomic).
 
 // recheckTimeout bounds the time for which a silent shard keeps the keys of an intent locked.
 const recheckTimeout = baseRecoveryTimeout / 2
