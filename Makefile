@@ -145,7 +145,7 @@ bench-atomic: ## CPU time of transactions across shards, beside etcd's STM
 	$(BUILD_AS_RELEASED)
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
 
-bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 45 minutes and 45 GiB of disk
+bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client
 	cd bench/peers && go run . keyspaces $(ARGS)
 
 bench-growth: ## how costs grow: whole nodes in virtual time, then a meta leader with 1,000 simulated nodes and a million shards; about 4 minutes

@@ -21,9 +21,7 @@ import (
 //	keyspaces.go          the command, the turns and the table
 //	keyspaces_sides.go    starts the two systems
 //	keyspaces_cells.go    the loads, and the checks of their responses
-//	keyspaces_ranges.go   ranges with a limit, beside inserts
-//	keyspaces_streams.go  renewals of leases, and watches that resume
-//	keyspaces_million.go  a keyspace that has split by itself, and one that keeps growing
+//	keyspaces_million.go  a keyspace that has split by itself
 //	keyspaces_many.go     the load of many small keyspaces
 //	keyspaces_tool.go     the loads of etcd's own benchmark
 
@@ -34,7 +32,6 @@ type keyspacesConfig struct {
 	Repeats   int
 	Duration  time.Duration
 	Keys      int
-	GiB       float64
 	Keyspaces int
 	Clusters  int
 	Flags     []string
@@ -51,14 +48,10 @@ type keyspacesPart struct {
 
 func keyspacesParts() []keyspacesPart {
 	return []keyspacesPart{
-		{[]string{"list", "get", "put", "watch", "puts", "update", "compact", "split-puts"}, (*keyspacesRun).measureSmall},
-		{[]string{"range"}, (*keyspacesRun).measureRanges},
-		{[]string{"resume", "renew", "renew-forwarded", "renew-long"}, (*keyspacesRun).measureStreams},
-		{[]string{"large", "large-compact"}, (*keyspacesRun).measureLarge},
+		{[]string{"list", "get", "put", "watch", "puts"}, (*keyspacesRun).measureSmall},
 		{millionCellNames(), (*keyspacesRun).measureMillion},
 		{toolCellNames(), (*keyspacesRun).measureTool},
 		{[]string{"many"}, (*keyspacesRun).measureMany},
-		{[]string{"growth"}, (*keyspacesRun).measureGrowth},
 	}
 }
 
@@ -78,11 +71,8 @@ func keyspacesCommand() *cobra.Command {
 	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure; million and tool stand for all whose names begin with them")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
-		"measured time of a repeat (default: 1s for renewals and the tool cells, 1.5s for put and watch, 10s for the large cells and many, 5s for growth, "+
-			"1m for million-compact, 3s for the others)")
-	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to split-puts, and changes that the cell resume is behind; "+
-		"the cell range has half as many, and the million cells ten times as many")
-	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the large cells and in growth; etcd gets the same, but at most 1 GiB")
+		"measured time of a repeat (default: 1s for the tool cells, 1.5s for put and watch, 10s for many, 3s for the others)")
+	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells from list to puts; the million cells have ten times as many")
 	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces in the cell many")
 	f.IntVar(&cfg.Clusters, "clusters", 5, "etcd clusters that run in the cell many; their figures are scaled up to --keyspaces. "+
 		"Two cores cannot run 30")
@@ -119,9 +109,8 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 	if err := checkNames("--only", cfg.Only, keyspacesCells()); err != nil {
 		return err
 	}
-	if cfg.Repeats < 1 || min(cfg.Keyspaces, cfg.Clusters) < 1 || cfg.Duration < 0 || cfg.Keys < manyClients || cfg.GiB < 0.01 {
-		return fmt.Errorf("--repeats, --keyspaces, --clusters and --duration must be positive, --keys at least %d, and --gib at least 0.01",
-			manyClients)
+	if cfg.Repeats < 1 || min(cfg.Keyspaces, cfg.Clusters) < 1 || cfg.Duration < 0 || cfg.Keys < manyClients {
+		return fmt.Errorf("--repeats, --keyspaces, --clusters and --duration must be positive, and --keys at least %d", manyClients)
 	}
 	return inScratch(cfg.Work, func(work string) (err error) {
 		r := &keyspacesRun{keyspacesConfig: cfg, binaries: [2]string{cfg.Baseline}, rows: map[string]keyspacesRow{}}
@@ -163,10 +152,6 @@ func (r *keyspacesRun) checkSpace(dir string) error {
 		return err
 	}
 	free := float64(fs.Bavail) * float64(fs.Bsize) / (1 << 30)
-	// Each system has three replicas. etcd also keeps the whole load in its log.
-	if need := 3*r.GiB + 7*min(r.GiB, 1) + 4; (r.wants("large") || r.wants("large-compact")) && need > free {
-		return fmt.Errorf("the large cells need about %.0f GiB in %s, which has %.0f: lower --gib, or name another --work", need, r.Work, free)
-	}
 	// Each member of etcd allocates two log files of 64 MiB.
 	if need := 0.4*float64(min(r.Clusters, r.Keyspaces)) + 1; r.wants("many") && need > free {
 		return fmt.Errorf("the cell many needs about %.0f GiB in %s, which has %.0f: lower --clusters, or name another --work", need,
@@ -181,8 +166,6 @@ type comparison struct {
 	title    string
 	format   string // of a figure
 	duration time.Duration
-	// prepare runs before each repeat, and is not measured. It may be nil.
-	prepare func() error
 	// turn loads one side for a time. It returns the figure of that turn, and adds the latencies of its operations to t.
 	turn func(side int, d time.Duration, t *samples) (float64, error)
 }
@@ -197,13 +180,7 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 	}
 	d := cmp.Or(r.Duration, c.duration)
 	var warmUp, results [2]turnResults
-	if c.prepare == nil {
-		c.prepare = func() error { return nil }
-	}
 	for repeat := range r.Repeats + 1 {
-		if err := c.prepare(); err != nil {
-			return fmt.Errorf("cell %s: %w", c.cell, err)
-		}
 		for _, i := range []int{repeat % 2, 1 - repeat%2} {
 			into, d := &results[i], d
 			if repeat == 0 {
@@ -217,9 +194,6 @@ func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) er
 	r.printRow(c, results)
 	if r.Profiles == "" {
 		return nil
-	}
-	if err := c.prepare(); err != nil {
-		return err
 	}
 	profiled := make(chan error)
 	go func() { profiled <- sides[1].profile(ctx, r.Profiles, c.cell, d) }()

@@ -1,12 +1,10 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"strconv"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -20,10 +18,8 @@ import (
 const (
 	manyClients   = 256
 	objectBytes   = 1 << 10
-	largeBytes    = 4 << 10 // of an object in the large cells, which would take too long to load with small ones
 	pageKeys      = 500
 	namespaceKeys = 1000
-	splitShards   = 16
 	objectPrefix  = "/registry/pods/"
 	// eventTimeout is how long a cell waits for a watch event before it fails.
 	eventTimeout = 10 * time.Second
@@ -35,8 +31,6 @@ type objects struct {
 	size  int
 	noise string // each value is a part of it
 	state []objectState
-
-	compactTo int64 // the revision of the previous call of compact
 }
 
 type objectState struct {
@@ -82,13 +76,11 @@ func commitTxn(ctx context.Context, txn clientv3.Txn) (*clientv3.TxnResponse, er
 }
 
 // load writes every step-th object, in transactions of 100 puts.
-func (o *objects) load(ctx context.Context, step int) error { return o.loadFrom(ctx, 0, step) }
-
-func (o *objects) loadFrom(ctx context.Context, from, step int) error {
+func (o *objects) load(ctx context.Context, step int) error {
 	const puts = 100
 	writers, ctx := errgroup.WithContext(ctx)
 	writers.SetLimit(4)
-	for first := from; first < len(o.state) && ctx.Err() == nil; first += puts * step {
+	for first := 0; first < len(o.state) && ctx.Err() == nil; first += puts * step {
 		writers.Go(func() error {
 			var ops []clientv3.Op
 			var written []*objectState
@@ -111,10 +103,10 @@ func (o *objects) loadFrom(ctx context.Context, from, step int) error {
 }
 
 // loadObjects gives the first tenant of each side so many objects.
-func loadObjects(ctx context.Context, sides pair, counts [2]int, size int) (all [2]*objects, err error) {
+func loadObjects(ctx context.Context, sides pair, count int) (all [2]*objects, err error) {
 	noise := newNoise()
 	for i, s := range sides {
-		o := &objects{size: size, noise: noise, state: make([]objectState, counts[i])}
+		o := &objects{size: objectBytes, noise: noise, state: make([]objectState, count)}
 		if o.db, err = s.connect(s.tenants[0], etcdConns); err != nil {
 			return all, err
 		}
@@ -122,7 +114,7 @@ func loadObjects(ctx context.Context, sides pair, counts [2]int, size int) (all 
 		if err := o.load(ctx, 1); err != nil {
 			return all, fmt.Errorf("%s: %w", s.name, err)
 		}
-		note("%s has loaded %d keys of %d bytes in %s", s.name, counts[i], size, time.Since(began).Round(100*time.Millisecond))
+		note("%s has loaded %d keys of %d bytes in %s", s.name, count, objectBytes, time.Since(began).Round(100*time.Millisecond))
 		if _, err := s.settle(ctx); err != nil {
 			return all, err
 		}
@@ -199,62 +191,20 @@ func (o *objects) update(ctx context.Context, c *clientv3.Client, i int) error {
 	return o.written(i, resp.Header.Revision, offset)
 }
 
-// compact does what Kubernetes does every five minutes: it compacts to the revision that it noted the time before. Unlike
-// Kubernetes, it waits until the history is deleted, so that this work does not fall into the turn of the other side. The first call,
-// which is in a warm-up, compacts all that earlier cells have left.
-func (o *objects) compact(ctx context.Context) error {
-	c := o.db.clients[0]
-	resp, err := c.Put(ctx, "compact_rev_key", strconv.FormatInt(o.compactTo, 10))
-	if err != nil {
-		return err
-	}
-	_, err = c.Compact(ctx, cmp.Or(o.compactTo, resp.Header.Revision-1), clientv3.WithCompactPhysical())
-	o.compactTo = resp.Header.Revision
-	return err
-}
-
 // clientOf spreads the goroutines of a load over the connections.
 func (o *objects) clientOf(goroutine int) *clientv3.Client {
 	return o.db.clients[goroutine%len(o.db.clients)]
 }
 
-// writeTurn writes random objects, and then reads some objects back. Each client has objects of its own.
-func (o *objects) writeTurn(ctx context.Context, write func(context.Context, *clientv3.Client, int) error, d time.Duration, t *samples) (
-	float64, error) {
+// putTurn writes random objects, and then reads some objects back. Each client has objects of its own.
+func (o *objects) putTurn(ctx context.Context, d time.Duration, t *samples) (float64, error) {
 	rate, err := t.turn(manyClients, d, func(c int) error {
-		return write(ctx, o.clientOf(c), rand.IntN(len(o.state)/manyClients)*manyClients+c)
+		return o.put(ctx, o.clientOf(c), rand.IntN(len(o.state)/manyClients)*manyClients+c)
 	})
 	for n := 0; n < 100 && err == nil; n++ {
 		err = o.get(ctx, o.clientOf(n), rand.IntN(len(o.state)))
 	}
 	return rate, err
-}
-
-func putsCell(ctx context.Context, all [2]*objects, name, where string) comparison {
-	return comparison{
-		cell: name, title: fmt.Sprintf("puts %s, %d clients", where, manyClients), format: "%.0f/s", duration: 3 * time.Second,
-		turn: func(side int, d time.Duration, t *samples) (float64, error) {
-			return all[side].writeTurn(ctx, all[side].put, d, t)
-		},
-	}
-}
-
-// updateCells returns two cells of updates: between compactions, and with one compaction in each turn. Kubernetes' load lies
-// between the two, and much nearer to the first. The second is hard on etcd, whose compaction reads all keys.
-func updateCells(ctx context.Context, all [2]*objects, names [2]string, title string, d time.Duration) []comparison {
-	between := func(side int, d time.Duration, t *samples) (float64, error) {
-		return all[side].writeTurn(ctx, all[side].update, d, t)
-	}
-	during := func(side int, d time.Duration, t *samples) (float64, error) {
-		compacted := make(chan error)
-		go func() { compacted <- all[side].compact(ctx) }()
-		rate, err := between(side, d, t)
-		return rate, errors.Join(err, <-compacted)
-	}
-	return []comparison{
-		{names[0], fmt.Sprintf("%s, %d clients", title, manyClients), "%.0f/s", d, nil, between},
-		{names[1], title + ", with a compaction in each repeat", "%.0f/s", d, nil, during},
-	}
 }
 
 // watchProbe measures the time from the start of a put to its event. The watch at node i is on object i.
@@ -315,12 +265,12 @@ func (p *watchProbe) next(ctx context.Context) (time.Duration, error) {
 	}
 }
 
-// measureSmall measures the cells that share one small keyspace, which has one shard until the last cell. Those that only read come
-// first, because the faster side would otherwise have more history.
+// measureSmall measures the cells that share a keyspace of one shard. Those that only read come first,
+// because the faster side would otherwise have more history.
 func (r *keyspacesRun) measureSmall(ctx context.Context, dir string) error {
-	// The history that the updates leave between two compactions is larger than a shard of the default size.
+	// The history that the puts leave is larger than a shard of the default size.
 	return r.withSides(ctx, dir, 1, []string{"--split-size=4GiB", "--merge-size=-1"}, func(sides pair) error {
-		all, err := loadObjects(ctx, sides, [2]int{r.Keys, r.Keys}, objectBytes)
+		all, err := loadObjects(ctx, sides, r.Keys)
 		if err != nil {
 			return err
 		}
@@ -344,19 +294,7 @@ func (r *keyspacesRun) measureSmall(ctx context.Context, dir string) error {
 				return fmt.Errorf("the keyspace has %d shards after the cell %s, so the figures are not those of one shard", n, c.cell)
 			}
 		}
-		if !r.wants("split-puts") {
-			return nil
-		}
-		for _, s := range sides {
-			if err := s.split(ctx, splitShards); err != nil {
-				return fmt.Errorf("split the keyspace: %w", err)
-			}
-		}
-		n, err := sides[1].shards(ctx)
-		if err != nil {
-			return err
-		}
-		return r.compare(ctx, sides, putsCell(ctx, all, "split-puts", fmt.Sprintf("in %d shards", n)))
+		return nil
 	})
 }
 
@@ -387,34 +325,12 @@ func (r *keyspacesRun) oneShardCells(ctx context.Context, sides pair, all [2]*ob
 		})
 		return milliseconds(t.percentile(50)), err
 	}
-	return append([]comparison{
-		{"list", fmt.Sprintf("list of %d keys in pages of %d (an op is a list)", r.Keys, pageKeys), "%.0f keys/s", long, nil, list},
-		{"get", fmt.Sprintf("linearizable gets, %d clients", manyClients), "%.0f/s", long, nil, get},
-		{"put", "put of one client, p50", "%.2f ms", short, nil, put},
-		{"watch", "from a put to its watch event, p50", "%.2f ms", short, nil, watch},
-		putsCell(ctx, all, "puts", "in one shard"),
-	}, updateCells(ctx, all, [2]string{"update", "compact"}, "Kubernetes' update", long)...)
-}
-
-// measureLarge updates a keyspace of many shards, beside an etcd cluster of at most 1 GiB.
-func (r *keyspacesRun) measureLarge(ctx context.Context, dir string) error {
-	return r.withSides(ctx, dir, 1, nil, func(sides pair) error {
-		gib := [2]float64{min(r.GiB, 1), r.GiB}
-		if r.Baseline != "" {
-			gib[0] = r.GiB
-		}
-		all, err := loadObjects(ctx, sides, [2]int{int(gib[0] * (1 << 30) / largeBytes), int(gib[1] * (1 << 30) / largeBytes)}, largeBytes)
-		if err != nil {
-			return err
-		}
-		title := fmt.Sprintf("Kubernetes' update of %d KiB in %g / %g GiB", largeBytes>>10, gib[0], gib[1])
-		for _, c := range updateCells(ctx, all, [2]string{"large", "large-compact"}, title, 10*time.Second) {
-			if err := r.compare(ctx, sides, c); err != nil {
-				return err
-			}
-		}
-		n, err := sides[1].shards(ctx)
-		note("the large keyspace has %d shards", n)
-		return err
-	})
+	puts := func(side int, d time.Duration, t *samples) (float64, error) { return all[side].putTurn(ctx, d, t) }
+	return []comparison{
+		{"list", fmt.Sprintf("list of %d keys in pages of %d (an op is a list)", r.Keys, pageKeys), "%.0f keys/s", long, list},
+		{"get", fmt.Sprintf("linearizable gets, %d clients", manyClients), "%.0f/s", long, get},
+		{"put", "put of one client, p50", "%.2f ms", short, put},
+		{"watch", "from a put to its watch event, p50", "%.2f ms", short, watch},
+		{"puts", fmt.Sprintf("puts in one shard, %d clients", manyClients), "%.0f/s", long, puts},
+	}
 }

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
@@ -52,7 +51,7 @@ func (r *keyspacesRun) withSides(ctx context.Context, dir string, tenants int, f
 		if i == 0 && r.Baseline == "" {
 			err = s.startClusters(ctx, binary, own, min(tenants, r.Clusters))
 		} else {
-			err = s.startKeyspaces(ctx, binary, own, 3, tenants, flags)
+			err = s.startKeyspaces(ctx, binary, own, tenants, flags)
 		}
 		if err != nil {
 			return err
@@ -94,8 +93,9 @@ func (s *side) startClusters(ctx context.Context, binary, dir string, count int)
 
 func tenantName(i int) string { return fmt.Sprintf("tenant-%d", i) }
 
-// startKeyspaces starts nodes and creates keyspaces. A single keyspace is bound to the port. Several are chosen by host name.
-func (s *side) startKeyspaces(ctx context.Context, binary, dir string, nodes, count int, flags []string) error {
+// startKeyspaces starts three nodes and creates keyspaces. A single keyspace is bound to the port. Several are chosen by host name.
+func (s *side) startKeyspaces(ctx context.Context, binary, dir string, count int, flags []string) error {
+	const nodes = 3
 	ports, err := freePorts(3 * nodes)
 	if err != nil {
 		return err
@@ -141,78 +141,17 @@ func (s *side) awaitIndex(ctx context.Context) {
 	}
 }
 
-// span returns the routing keys of the first keyspace.
-func (s *side) span() (start, end []byte) {
+// shards returns the number of shards that hold rows of the first keyspace.
+func (s *side) shards(ctx context.Context) (n int, err error) {
 	prefix := base.KeyspacePrefix(s.tenants[0].name)
-	return base.UserKey(prefix), base.UserKey(base.PrefixEnd(prefix))
-}
-
-// listShards returns the shards that hold rows of the first keyspace.
-func (s *side) listShards(ctx context.Context) (shards []*pb.ShardInfo, err error) {
-	start, end := s.span()
+	start, end := base.UserKey(prefix), base.UserKey(base.PrefixEnd(prefix))
 	for shard, err := range s.admin.ListShards(ctx) {
 		if err != nil {
-			return nil, err
+			return 0, err
 		}
 		if bytes.Compare(shard.Start, end) < 0 && bytes.Compare(start, shard.End) < 0 {
-			shards = append(shards, shard)
+			n++
 		}
 	}
-	return shards, nil
-}
-
-// shards returns the number of shards that hold rows of the first keyspace. An etcd cluster counts as one.
-func (s *side) shards(ctx context.Context) (int, error) {
-	if s.admin == nil {
-		return 1, nil
-	}
-	shards, err := s.listShards(ctx)
-	return len(shards), err
-}
-
-// split divides the only shard of the first keyspace into parts of equal size, and spreads their leaders. It leaves etcd as it is.
-func (s *side) split(ctx context.Context, parts uint32) error {
-	if s.admin == nil {
-		return nil
-	}
-	shards, err := s.listShards(ctx)
-	for err == nil && len(shards) == 1 { // the first split only separates the keyspace from other rows
-		shards, err = s.splitShard(ctx, shards[0], parts)
-	}
-	if err != nil {
-		return err
-	}
-	start, end := s.span()
-	if err := s.runJob(ctx, &pb.JobSpec{Kind: "scatter", Start: start, End: end}); err != nil {
-		return err
-	}
-	_, err = s.settle(ctx)
-	return err
-}
-
-// splitShard splits the only shard of the first keyspace, and returns the keyspace's shards once their list shows the split.
-func (s *side) splitShard(ctx context.Context, old *pb.ShardInfo, parts uint32) (shards []*pb.ShardInfo, err error) {
-	if err := s.runJob(ctx, &pb.JobSpec{Kind: "split", ShardId: old.ShardId, Parts: parts}); err != nil {
-		return nil, err
-	}
-	err = s.wait(ctx, func(ctx context.Context) (err error) {
-		shards, err = s.listShards(ctx)
-		if err == nil && (len(shards) == 0 || shards[0].ShardId == old.ShardId && shards[0].Version == old.Version) {
-			err = fmt.Errorf("the list of shards does not show the split of s%d", old.ShardId)
-		}
-		return err
-	})
-	return shards, err
-}
-
-func (s *side) runJob(ctx context.Context, spec *pb.JobSpec) error {
-	job, err := s.admin.StartJob(ctx, spec, false)
-	for err == nil && !admin.Ended(job) {
-		ctxutil.Sleep(ctx, 100*time.Millisecond)
-		job, err = s.admin.GetJob(ctx, job.JobId)
-	}
-	if err == nil && job.State != admin.JobDone {
-		err = fmt.Errorf("the %s job has ended as %s: %s", spec.Kind, job.State, job.Error)
-	}
-	return err
+	return n, nil
 }
