@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-degraded bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -96,9 +96,6 @@ bench-figures: ## the figures of docs/performance.md, docs/howto/sizing.md and t
 # ARGS goes to the program of each target below: make bench-big ARGS='--gib 4 --dir /tmp/big'.
 bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a CPU limit each; needs the right to create cgroups
 	cd bench/peers && go run . scale $(ARGS)
-
-bench-degraded: ## service while one node is slow or half connected, beside etcd; as root, with iproute2 and nftables; about 45 minutes
-	cd bench/peers && go run . degraded $(ARGS)
 
 bench-big: ## YCSB A and C on eight times the memory, beside etcd; needs the right to create cgroups; about 12 minutes and 25 GiB of disk
 	cd bench/peers && go run . big $(ARGS)

@@ -93,17 +93,12 @@ func startEtcd(ctx context.Context, binary, dir string) (*system, error) {
 
 // startEtcdAt is startEtcd on six given ports. Each member gets the flags.
 func startEtcdAt(ctx context.Context, binary, dir string, ports, flags []string) (*system, error) {
-	return startEtcdOn(ctx, nil, binary, dir, ports, flags)
-}
-
-// startEtcdOn is startEtcdAt with a host for each member.
-func startEtcdOn(ctx context.Context, hosts network, binary, dir string, ports, flags []string) (*system, error) {
 	var members, endpoints []string
 	for i := range 3 {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i, ports[3+i]))
 		endpoints = append(endpoints, "http://"+ports[i])
 	}
-	s := &system{name: "etcd", endpoints: endpoints, hosts: hosts}
+	s := &system{name: "etcd", endpoints: endpoints}
 	for i := range 3 {
 		args := []string{"--name", fmt.Sprintf("m%d", i), "--dir", fmt.Sprintf("%s/m%d", dir, i), "--client", endpoints[i],
 			"--peer", "http://" + ports[3+i], "--cluster", strings.Join(members, ",")}

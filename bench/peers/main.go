@@ -11,7 +11,6 @@
 //	peers features                 every feature through every interface, beside etcd
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
-//	peers degraded                 service while one of three nodes is slow or half connected, beside etcd
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
 // A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another.
@@ -33,7 +32,6 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand(), featuresCommand(), agedCommand())
-	root.AddCommand(degradedCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)

@@ -24,7 +24,6 @@ type sharddCluster struct {
 	flags  []string
 	etcd   []string // the address of each node's etcd port, if they have one
 	env    []string // added to the environment of the nodes
-	hosts  network
 	secure *credentials
 }
 
@@ -59,13 +58,10 @@ func (c sharddCluster) start(ctx context.Context) (_ *system, err error) {
 		return nil, err
 	}
 	nodes := len(c.ports) / 2
-	s := &system{name: "shardd", endpoints: slices.Clone(c.ports[:nodes]), http: slices.Clone(c.ports[nodes:]), env: c.env, hosts: c.hosts}
+	s := &system{name: "shardd", endpoints: slices.Clone(c.ports[:nodes]), http: slices.Clone(c.ports[nodes:]), env: c.env}
 	for i := range nodes {
 		data := fmt.Sprintf("%s/n%d", c.dir, i)
 		args := []string{"start", "--data-dir", data, "--listen", s.endpoints[i], "--http", s.http[i]}
-		if c.secure == nil && c.hosts != nil { // the addresses of the network namespaces are beyond loopback
-			args = append(args, "--tls-mode", "off")
-		}
 		if c.etcd != nil {
 			args = append(args, "--etcd-listen", c.etcd[i])
 		}

@@ -30,7 +30,6 @@ type system struct {
 	name      string
 	procs     []*harness.Proc
 	env       []string // added to the environment of the processes
-	hosts     network  // of the processes, in order; nil for this machine's network
 	closers   []func() error
 	http      []string // addresses of metrics, if it has any
 	db        func(ycsb.Properties) (ycsb.DB, error)
@@ -64,17 +63,11 @@ func (s *system) load(ctx context.Context, p ycsb.Properties) error {
 func (s *system) start(logPath, binary string, args ...string) error {
 	cmd := exec.Command(binary, args...)
 	cmd.Env = append(os.Environ(), s.env...)
-	start := func() error {
-		p, err := harness.StartCmd(binary, logPath, cmd)
-		if err == nil {
-			s.procs = append(s.procs, p)
-		}
-		return err
+	p, err := harness.StartCmd(binary, logPath, cmd)
+	if err == nil {
+		s.procs = append(s.procs, p)
 	}
-	if s.hosts == nil {
-		return start()
-	}
-	return s.hosts[len(s.procs)].do(start)
+	return err
 }
 
 // wait repeats try for up to two minutes; the system is closed if it never succeeds.
