@@ -67,6 +67,18 @@ def test_a_watch_from_now_begins_at_its_call(form, cluster, other):
             events.close()
 
 
+def test_the_watches_of_one_client_each_get_their_own_changes(db, other):
+    with contextlib.ExitStack() as stack:
+        watches = [(key, stack.enter_context(contextlib.closing(db.key(key).watch()))) for key in (b"k/a", b"k/a", b"k/b", b"k/a")]
+        for _, events in watches:
+            up_to_mark(events)
+        for value in (b"1", b"2"):
+            other.put("k/a", value)
+            other.put("k/b", value)
+        for key, events in watches:
+            assert brief(up_to_mark(events, 2)[0]) == [("put", key, b"1"), ("put", key, b"2")]
+
+
 def test_a_watch_may_be_closed_before_its_first_event(db, other, cluster):
     def watches():
         return json.loads(cluster.ctl("watches", "--output=json"))

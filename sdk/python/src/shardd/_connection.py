@@ -23,6 +23,7 @@ from ._errors import UnavailableError
 from ._http2 import Headers, Session, Stream, Waiter
 from ._proto import CALLS, Message, Method
 from ._retry import Failure
+from ._types import Event
 
 BROKEN = (OSError, H2Error, DecodeError, ValueError)
 """What a socket raises, or a connection whose peer does not follow the protocols."""
@@ -59,6 +60,8 @@ class Connection(Session):
         """The node has named the right cluster, and has responded since the last timeout."""
         self.dropped: deque[Stream] = deque()
         """Watches to end. A finalizer may add one at any moment."""
+        self.last_response: tuple[tuple[Method, bytes], tuple[tuple[Event, ...], str]] | None = None
+        """The last response that a watch has taken, with its events and cursor."""
 
         self._pid = os.getpid()
         self._directory = directory

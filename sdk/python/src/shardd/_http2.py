@@ -257,7 +257,10 @@ class Session:
         if flags & _PADDED and data:
             data = data[1 : max(len(data) - data[0], 0)]
         buffer = stream.partial
-        buffer += data
+        if not buffer and len(data) == 5 + int.from_bytes(data[:5], "big"):  # most frames are one whole message
+            stream.messages.append(data[5:])
+        else:
+            buffer += data
         while len(buffer) >= 5:
             end = 5 + int.from_bytes(buffer[:5], "big")
             if end > _MAX_MESSAGE_SIZE:

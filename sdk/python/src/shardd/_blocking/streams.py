@@ -2,7 +2,7 @@
 """Watches and feeds that resume at another node."""
 
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from math import inf
 from typing import cast
 
@@ -21,6 +21,21 @@ _SILENCE = 5.0
 _KINDS: dict[int, EventKind] = {1: "put", 2: "delete", 3: "delete_range", 4: "expire", 5: "row", 6: "reset"}
 
 
+def _decode(method: Method, message: bytes) -> tuple[tuple[Event, ...], str]:
+    """Returns the events of a response, and its cursor. If it has a cursor, the last event is a mark or progress."""
+    response = method.response.FromString(message)
+    events = [Event(_KINDS[e.kind], e.key, e.value, e.version, e.end or None, to_time(e.expires_unix_ms)) for e in response.events]
+    if not (cursor := response.cursor):
+        return tuple(events), ""
+    if not response.HasField("mark"):
+        last = Event("progress", cursor=cursor)
+    elif method is WATCH:
+        last = Event("mark", version=response.mark, cursor=cursor)
+    else:
+        last = Event("mark", point=response.mark.point, cursor=cursor)
+    return (*events, last), cursor
+
+
 class Follower:
     """One watch or feed, up to a time of the monotonic clock.
 
@@ -33,6 +48,7 @@ class Follower:
         self._method, self._request, self._until = method, request, until
         self._open: tuple[Pool, runtime.Link, Stream] | None = None
         self._held: list[Event] = []
+        self._cursor = ""  # not kept in the request, because a protobuf message frees no value that is replaced
         self._responded = self._closed = False
         self._failures, self._failing_since = 0, 0.0
 
@@ -97,14 +113,18 @@ class Follower:
         was_open, self._open = self._open, None
         if was_open:
             _, link, stream = was_open
+            link.last_response = None
             link.drop(stream)
 
-    def _next(self) -> list[Event]:
+    def _next(self) -> Sequence[Event]:
         """Returns the events up to the next cursor, or a stalled event. At the end of its time, it returns none."""
-        while not self._closed and time.monotonic() < self._until:
+        while not self._closed and (now := time.monotonic()) < self._until:
             pool, was_open = self._nodes.pool(), self._open
             if was_open and was_open[0] is pool and not pool.closed:
-                address, result = was_open[1].address, self._read(*was_open[1:])
+                _, link, stream = was_open
+                if not stream.messages:
+                    link.await_message(stream, min(now + _SILENCE, self._until))
+                address, result = link.address, self._take(link, stream)
             else:  # also after a fork, and in another event loop
                 address = self._nodes.directory.current
                 result = self._connect(pool, address)
@@ -122,6 +142,8 @@ class Follower:
     def _connect(self, pool: Pool, address: str) -> list[Event] | Failure:
         self._leave()
         self._held, self._responded = [], False
+        if self._cursor:
+            self._request.cursor = self._cursor
         authorization = self._nodes.security.authorization()
         link = pool.open_link(address) or pool.connect(address, authorization, self._until)
         if isinstance(link, Failure):
@@ -131,28 +153,24 @@ class Follower:
         link.change(link.watch, stream, self._method, self._request.SerializeToString(), authorization, self._context.low_priority)
         return []
 
-    def _read(self, link: runtime.Link, stream: Stream) -> list[Event] | Failure:
-        """Takes one response."""
+    def _take(self, link: runtime.Link, stream: Stream) -> Sequence[Event] | Failure:
+        """Takes one response. A node sends the same bytes to all watches of a range, so they share the decoded events."""
+        failure = stream.failure  # before the messages, which another thread may be adding
         if not stream.messages:
-            link.await_message(stream, min(time.monotonic() + _SILENCE, self._until))
-            failure = stream.failure  # before the messages, which another thread may be adding
-            if not stream.messages:
-                return failure or link.suspect()
-        response = self._method.response.FromString(stream.messages.popleft())
-        self._responded, events = True, self._held
-        for e in response.events:
-            events.append(Event(_KINDS[e.kind], e.key, e.value, e.version, e.end or None, to_time(e.expires_unix_ms)))
-        if not (cursor := response.cursor):
-            return []
-        self._held, self._failures, self._request.cursor = [], 0, cursor
-        if link.refusal and not events and not stream.messages:  # the client has moved, and the watch is not behind
+            return failure or link.suspect()
+        message, last = (self._method, stream.messages.popleft()), link.last_response
+        if last is None or last[0] != message:
+            last = link.last_response = message, _decode(*message)
+        events, cursor = last[1]
+        self._responded = True
+        if not cursor:
+            self._held += events
+            return ()
+        if self._held:
+            events, self._held = (*self._held, *events), []
+        self._failures, self._cursor = 0, cursor
+        if link.refusal and len(events) == 1 and not stream.messages:  # the client has moved, and the watch is not behind
             self._leave()
-        if not response.HasField("mark"):
-            events.append(Event("progress", cursor=cursor))
-        elif self._method is WATCH:
-            events.append(Event("mark", version=response.mark, cursor=cursor))
-        else:
-            events.append(Event("mark", point=response.mark.point, cursor=cursor))
         return events
 
     def _recover(self, pool: Pool, address: str, failure: Failure) -> list[Event]:
