@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -179,13 +180,19 @@ func keyOfRow(line string) ([]byte, error) {
 	}
 	err := json.Unmarshal([]byte(line), &row)
 	switch {
-	case err != nil, (row.Key == "") == (len(row.KeyBase64) == 0), strings.ContainsRune(row.Key, utf8.RuneError) && base.HasLoneSurrogate([]byte(line)):
+	case err != nil, (row.Key == "") == (len(row.KeyBase64) == 0), strings.ContainsRune(row.Key, utf8.RuneError) && HasLoneSurrogate([]byte(line)):
 		return nil, errors.New(`it looks like JSON, but is not one object with text in either "key" or "key_base64": convert the file ` +
 			"with jq, or write each key in quotes as shardctl prints it")
 	case row.Key == "":
 		return row.KeyBase64, nil
 	}
 	return []byte(row.Key), nil
+}
+
+// HasLoneSurrogate reports whether a line has an escape for half of a surrogate pair, which encoding/json replaces by U+FFFD. The
+// line must be UTF-8, and encoding/json must have accepted it.
+func HasLoneSurrogate(line []byte) bool {
+	return !jsontext.Value(line).IsValid(jsontext.AllowDuplicateNames(true))
 }
 
 // heading reports whether the first line of a list of keys says what the list is.

@@ -144,7 +144,7 @@ func parseRow(line []byte) (_ importRow, expires string, err error) {
 	case from.Value[0] == '"' && json.Unmarshal(from.Value, &text) == nil:
 		row.value = []byte(text)
 	}
-	if (bytes.Contains(row.key, []byte("\ufffd")) || strings.Contains(text, "\ufffd")) && base.HasLoneSurrogate(line) {
+	if (bytes.Contains(row.key, []byte("\ufffd")) || strings.Contains(text, "\ufffd")) && input.HasLoneSurrogate(line) {
 		return importRow{}, "", errors.New(`has half of a surrogate pair (\ud800 to \udfff), which is not valid text: put binary data under "key_base64" or
 "value_base64"`)
 	}

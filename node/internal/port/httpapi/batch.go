@@ -3,7 +3,7 @@ package httpapi
 import (
 	"bytes"
 	"encoding/base64"
-	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"io"
 	"maps"
@@ -76,21 +76,19 @@ var byteFields = []string{"key", "value", "prefix", "start", "end"}
 
 var errBatchShape = invalid(`the body must be one JSON object such as {"steps": [{"op": "put", "key": "a", "value": "1"}]}`)
 
+// allowDuplicates leaves duplicate names to readFields, which also knows that NAME_base64 repeats NAME.
+var allowDuplicates = jsontext.AllowDuplicateNames(true)
+
 // parseBatch returns at least one step, or an error. It accepts nothing that it would have to ignore or change.
 func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
-	if !utf8.Valid(body) || base.HasLoneSurrogate(body) {
-		return nil, invalid(`the body is not valid UTF-8 text: put binary data in "key_base64" or "value_base64"`)
+	if !jsontext.Value(body).IsValid(allowDuplicates) {
+		return nil, syntaxError(body)
 	}
-	in := json.NewDecoder(bytes.NewReader(body))
-	in.UseNumber()
-	if err := expect(in, json.Delim('{'), "steps", json.Delim('[')); err != nil {
-		return nil, err
+	in := jsontext.NewDecoder(bytes.NewReader(body), allowDuplicates)
+	if nextToken(in).Kind() != '{' || nextToken(in).String() != "steps" || nextToken(in).Kind() != '[' {
+		return nil, errBatchShape
 	}
-	end := int64(len(bytes.TrimRight(body, " \t\r\n")))
-	for size := 0; in.More(); {
-		if in.InputOffset() >= end { // More is also true at the end of a truncated body
-			return nil, errBatchShape
-		}
+	for size := 0; in.PeekKind() != ']'; {
 		p, err := readFields(in)
 		var step *pb.BatchStep
 		if err == nil {
@@ -105,10 +103,7 @@ func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
 		}
 		steps = append(steps, step)
 	}
-	if err := expect(in, json.Delim(']'), json.Delim('}')); err != nil {
-		return nil, err
-	}
-	if _, err := in.Token(); !errors.Is(err, io.EOF) {
+	if nextToken(in).Kind() != ']' || nextToken(in).Kind() != '}' {
 		return nil, errBatchShape
 	}
 	if len(steps) == 0 {
@@ -117,40 +112,32 @@ func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
 	return steps, nil
 }
 
-func nextToken(in *json.Decoder) (json.Token, error) {
-	token, err := in.Token()
-	switch {
-	case errors.Is(err, io.EOF):
-		return nil, errBatchShape
-	case err != nil:
-		return nil, invalid("the JSON is malformed near byte %d: %v", in.InputOffset(), err)
+// syntaxError says why a body is not one valid JSON value. Half of a surrogate pair counts as invalid UTF-8.
+func syntaxError(body []byte) error {
+	if !utf8.Valid(body) || jsontext.Value(body).IsValid(allowDuplicates, jsontext.AllowInvalidUTF8(true)) {
+		return invalid(`the body is not valid UTF-8 text: put binary data in "key_base64" or "value_base64"`)
 	}
-	return token, nil
+	_, err := jsontext.NewDecoder(bytes.NewReader(body), allowDuplicates).ReadValue()
+	if syntax, ok := errors.AsType[*jsontext.SyntacticError](err); ok && !errors.Is(err, io.ErrUnexpectedEOF) {
+		return invalid("the JSON is malformed near byte %d: %v", syntax.ByteOffset, syntax.Err)
+	}
+	return errBatchShape // the body is empty or truncated, or something follows its value
 }
 
-func expect(in *json.Decoder, tokens ...json.Token) error {
-	for _, want := range tokens {
-		if got, err := nextToken(in); err != nil {
-			return err
-		} else if got != want {
-			return errBatchShape
-		}
-	}
-	return nil
+// nextToken returns the next token of a text that is known to be valid JSON, so it cannot fail.
+func nextToken(in *jsontext.Decoder) jsontext.Token {
+	token, _ := in.ReadToken()
+	return token
 }
 
 // readFields reads the object of one step. It stores the decoded bytes of NAME_base64 under NAME.
-func readFields(in *json.Decoder) (params, error) {
+func readFields(in *jsontext.Decoder) (params, error) {
 	p := params{values: make(map[string]string, 4)}
-	if err := expect(in, json.Delim('{')); err != nil {
-		return p, err
+	if nextToken(in).Kind() != '{' {
+		return p, errBatchShape
 	}
-	for in.More() {
-		token, err := nextToken(in)
-		if err != nil {
-			return p, err
-		}
-		field, _ := token.(string) // the decoder allows only strings here
+	for token := nextToken(in); token.Kind() != '}'; token = nextToken(in) {
+		field := token.String()
 		name, encoded := strings.CutSuffix(field, "_base64")
 		if !slices.Contains(byteFields, name) && !slices.Contains([]string{"op", "version", "number", "ttl"}, field) {
 			return p, invalid("unknown field %.64q", field)
@@ -158,17 +145,13 @@ func readFields(in *json.Decoder) (params, error) {
 		if p.has(name) {
 			return p, invalid("%s is given twice: give it once", name)
 		}
-		if token, err = nextToken(in); err != nil {
-			return p, err
-		}
-		text, ok := token.(string)
+		value := nextToken(in)
 		// A version must be a string, because JavaScript would already have rounded a number.
-		if n, isNumber := token.(json.Number); isNumber && name == "number" {
-			text, ok = string(n), true
-		}
-		if !ok {
+		isNumber := name == "number" && value.Kind() == jsontext.KindNumber
+		if value.Kind() != jsontext.KindString && !isNumber {
 			return p, invalid("%s must be a JSON string", field)
 		}
+		text := value.String()
 		if encoded {
 			decoded, err := base64.StdEncoding.DecodeString(text)
 			if err != nil {
@@ -181,7 +164,7 @@ func readFields(in *json.Decoder) (params, error) {
 		}
 		p.values[name] = text
 	}
-	return p, expect(in, json.Delim('}'))
+	return p, nil
 }
 
 // checkFields rejects a step that lacks a field of its operation, or has another one.

@@ -15,9 +15,12 @@ import (
 
 // badBatches maps a body to a part of its error.
 var badBatches = map[string]string{
-	`[]`:            "one JSON object",
-	`{"Steps": []}`: "one JSON object",
-	`{"steps": []}`: "no steps",
+	``:               "one JSON object",
+	`{}`:             "one JSON object",
+	`{"steps": [1]}`: "step 0: the body must be one JSON object",
+	`[]`:             "one JSON object",
+	`{"Steps": []}`:  "one JSON object",
+	`{"steps": []}`:  "no steps",
 	`{"steps": [{"op": "del", "key": "a"}], "if": 1}`:                     "one JSON object",
 	`{"steps": [{"op": "del", "key": "a"}]} {}`:                           "one JSON object",
 	`{"steps": [{"op": "del", "key": "a"}`:                                "one JSON object",
