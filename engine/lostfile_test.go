@@ -321,8 +321,7 @@ func TestTheEndOfTheLogIsWitnessedWithinASecondAndNotAgainWhileIdle(t *testing.T
 		e := mustOpen(t, o)
 		defer mustClose(t, e)
 		commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, userValue(1)) })
-		time.Sleep(time.Second)
-		synctest.Wait()
+		synctest.Sleep(time.Second)
 		o.FS = fs.CrashClone(0, 1)
 		for _, name := range filesWith(t, fs, layout.SegmentSuffix) {
 			writeFile(t, o.FS, name, nil)

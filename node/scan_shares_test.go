@@ -307,8 +307,7 @@ func TestAClientThatReadsNoPagesHoldsNoTurn(t *testing.T) {
 			scans[i] = op(d, wire.OpScan, uint64(i), "row/", "row0")
 		}
 		stuck.send(scans...)
-		time.Sleep(time.Second)
-		synctest.Wait()
+		synctest.Sleep(time.Second)
 		if n := p.n.requests.Pages(); n < 1 || n > 8 {
 			t.Errorf("the stream holds %d pages", n)
 		}
@@ -318,8 +317,7 @@ func TestAClientThatReadsNoPagesHoldsNoTurn(t *testing.T) {
 			t.Errorf("another scan of the same owner has read %d rows in %s: %v", len(resp.GetRows()), took, err)
 		}
 		stuck.stop()
-		time.Sleep(time.Second)
-		synctest.Wait()
+		synctest.Sleep(time.Second)
 		if n := p.n.requests.Pages(); n != 0 {
 			t.Errorf("%d pages are held after the stream has ended", n)
 		}

@@ -263,8 +263,7 @@ func TestATrackerRenewsAtTheNodesOfItsSpansInALargeCluster(t *testing.T) {
 		r := New(Config{Directory: s, Sender: s})
 		tracker := r.NewTracker()
 		stop := tracker.KeepFor(t.Context(), allKeys())
-		time.Sleep(wire.FirstRenewal)
-		synctest.Wait()
+		synctest.Sleep(wire.FirstRenewal)
 		stop()
 		time.Sleep(time.Minute)
 		if want := len(r.nodesOf(t.Context(), allKeys())); want == 0 || s.asked.Load() != int64(want) {

@@ -764,11 +764,9 @@ func TestAStoreWhoseReplicasAllSleepTicksHalfAsOften(t *testing.T) {
 		wg.Go(func() { s.tickLoop(ctx) })
 		watch := func(what string, wakes, ticks int64) {
 			t.Helper()
-			time.Sleep(time.Second) // whatever was in flight
-			synctest.Wait()
+			synctest.Sleep(time.Second) // whatever was in flight
 			before, _ := clk.reads.Load(), ticked()
-			time.Sleep(10 * time.Second)
-			synctest.Wait()
+			synctest.Sleep(10 * time.Second)
 			if n, got := clk.reads.Load()-before, int64(ticked()); n < wakes-1 || n > wakes+1 || got < ticks-1 || got > ticks+1 {
 				t.Errorf("%s: %d wake-ups and %d ticks of the worker in 10 s, want %d and %d", what, n, got, wakes, ticks)
 			}
@@ -778,8 +776,7 @@ func TestAStoreWhoseReplicasAllSleepTicksHalfAsOften(t *testing.T) {
 		w.awake = []*replica{{}}
 		w.noteIdle()
 		ticked()
-		time.Sleep(s.cfg.Tick)
-		synctest.Wait()
+		synctest.Sleep(s.cfg.Tick)
 		if n := ticked(); n != 1 {
 			t.Errorf("%d ticks in the first tick awake", n)
 		}

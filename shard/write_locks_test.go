@@ -33,8 +33,7 @@ func (c lockTest) want(req uint64, code wire.Code) (resp wire.Response) {
 	c.t.Helper()
 	c.until("an answer", func() (ok bool) {
 		if resp, ok = c.responses.of(req); !ok {
-			time.Sleep(100 * time.Millisecond) // as long as the tick that follows; a timer may have the request
-			synctest.Wait()
+			synctest.Sleep(100 * time.Millisecond) // as long as the tick that follows; a timer may have the request
 		}
 		return ok
 	})

@@ -184,15 +184,13 @@ func TestHeartbeatsWakeTheTransportOnlyIfThereAreAny(t *testing.T) {
 		var wg sync.WaitGroup
 		wg.Go(func() { tr.heartbeatLoop(ctx) })
 		l := newLane(tr, 2, controlLane, 1<<20)
-		time.Sleep(time.Hour)
-		synctest.Wait()
+		synctest.Sleep(time.Hour)
 		if n := tr.flushes.Load(); n != 0 {
 			t.Errorf("%d looks in an hour without heartbeats", n)
 		}
 		for round := uint64(1); round <= 2; round++ {
 			l.send([]raftwire.RaftMessage{heartbeatMsg(1), heartbeatMsg(2)})
-			time.Sleep(100 * time.Millisecond)
-			synctest.Wait()
+			synctest.Sleep(100 * time.Millisecond)
 			if n := tr.flushes.Load(); n != round {
 				t.Errorf("%d flushes within an interval of the heartbeats of round %d", n, round)
 			}

@@ -64,8 +64,7 @@ func TestAClientInUseKeepsOneConnectionToANode(t *testing.T) {
 		defer c.Close()
 		time.Sleep(2 * time.Second) // the background request connects first
 		testutil.Result(c.NodeStatus(t.Context()))(t)
-		time.Sleep(time.Minute)
-		synctest.Wait()
+		synctest.Sleep(time.Minute)
 		if n := open.Load(); n != 1 {
 			t.Errorf("%d connections are open", n)
 		}

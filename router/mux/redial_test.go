@@ -30,8 +30,7 @@ func TestMuxFindsANodeThatIsBackBeforeAnyoneAsks(t *testing.T) {
 			t.Errorf("tried %d times in a second", n)
 		}
 		m.fail.Store(nil)
-		time.Sleep(m.cfg.RedialMax * 13 / 10)
-		synctest.Wait()
+		synctest.Sleep(m.cfg.RedialMax * 13 / 10)
 		p := <-m.streams
 		before := m.opens.Load()
 		ch, _ := m.send(0)

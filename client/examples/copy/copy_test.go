@@ -71,8 +71,7 @@ func TestTheCopyIsAStateOfTheClusterWheneverTheProgramStops(t *testing.T) {
 				write()
 				time.Sleep(200 * time.Millisecond)
 			}
-			time.Sleep(rest)
-			synctest.Wait()
+			synctest.Sleep(rest)
 			stop()
 			if err := <-ended; !errors.Is(err, context.Canceled) {
 				t.Fatal(err)

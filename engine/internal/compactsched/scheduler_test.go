@@ -66,8 +66,7 @@ func TestACompactionThatWaitsIsStartedWhenMoreMayRun(t *testing.T) {
 			t.Fatalf("%d started, over the limit", n)
 		}
 		db.allowed.Store(2) // without a word
-		time.Sleep(grantEvery)
-		synctest.Wait()
+		synctest.Sleep(grantEvery)
 		if n := db.started.Load(); n != 1 {
 			t.Fatalf("%d started", n)
 		}
@@ -79,8 +78,7 @@ func TestAFlushThatLetsMoreCompactionsRunHasThemStartedAtOnce(t *testing.T) {
 		s, db, _ := full(t)
 		db.allowed.Store(2)
 		s.UpdateGetAllowedWithoutPermission()
-		time.Sleep(time.Nanosecond)
-		synctest.Wait()
+		synctest.Sleep(time.Nanosecond)
 		if n := db.started.Load(); n != 1 {
 			t.Fatalf("%d started", n)
 		}
@@ -96,8 +94,7 @@ func TestNothingLooksForCompactionsWhileNoneWaits(t *testing.T) {
 		if asked == 0 || db.started.Load() != 1 {
 			t.Fatalf("%d started after %d looks", db.started.Load(), asked)
 		}
-		time.Sleep(time.Hour)
-		synctest.Wait()
+		synctest.Sleep(time.Hour)
 		if n := db.asked.Load() - asked; n != 0 {
 			t.Fatalf("%d looks in an hour", n)
 		}
@@ -110,8 +107,7 @@ func TestNothingLooksForCompactionsWhileNoneWaits(t *testing.T) {
 		}
 		db.waiting.Store(1)
 		db.allowed.Store(2)
-		time.Sleep(grantEvery)
-		synctest.Wait()
+		synctest.Sleep(grantEvery)
 		if n := db.started.Load(); n != 2 {
 			t.Fatalf("%d started", n)
 		}
@@ -124,8 +120,7 @@ func TestNoCompactionIsStartedOnceTheDatabaseCloses(t *testing.T) {
 		s.Unregister()
 		asked := db.asked.Load()
 		h.Done()
-		time.Sleep(time.Hour)
-		synctest.Wait()
+		synctest.Sleep(time.Hour)
 		if ok, _ := s.TrySchedule(); ok || db.asked.Load() != asked || db.started.Load() != 0 {
 			t.Fatalf("scheduled %t, %d looks, %d started", ok, db.asked.Load()-asked, db.started.Load())
 		}

@@ -55,8 +55,7 @@ func TestAHealthyClusterIsRarelyReadUnlessItChanges(t *testing.T) {
 			now = s
 			now.reads = 0
 			mu.Unlock()
-			time.Sleep(3 * metricInterval)
-			synctest.Wait()
+			synctest.Sleep(3 * metricInterval)
 			if got := current().reads; got != s.reads {
 				t.Errorf("%s: %d reads, want %d", s.name, got, s.reads)
 			}

@@ -29,8 +29,7 @@ func TestAViewOutlastsAFreezeButNotRepeatedOnes(t *testing.T) {
 		freeze := func() {
 			synctest.Wait()
 			clock.Suspend(time.Minute)
-			time.Sleep(endOverdueEvery)
-			synctest.Wait()
+			synctest.Sleep(endOverdueEvery)
 		}
 		freeze()
 		if s.table.hasEnded(id) {

@@ -299,8 +299,7 @@ func TestViewersOfAScopeShareReadsAndLeaveNothingBehind(t *testing.T) {
 		for range 2 {
 			expect("too large to keep", 1, cachedView{body: make([]byte, cacheBytes/2)}, "d")
 		}
-		time.Sleep(time.Hour)
-		synctest.Wait()
+		synctest.Sleep(time.Hour)
 		if len(c.entries) != 0 || c.bytes != 0 {
 			t.Errorf("%d entries of %d bytes are left", len(c.entries), c.bytes)
 		}
