@@ -200,8 +200,6 @@ type ReplicaStatus struct {
 	Active bool
 	// PendingSnapshot is the index of the snapshot that the replica waits for, 0 if none.
 	PendingSnapshot uint64
-	// Applied is the replica's own applied index, 0 if it is not known.
-	Applied uint64
 	// Bytes estimates the shard's data on the replica's disk. 0 means unknown.
 	Bytes uint64
 }
@@ -216,7 +214,6 @@ type SnapshotStatus struct {
 	Phase string
 	// Done and Total are bytes; Total is an estimate until the end. Rate is in bytes per second.
 	Done, Total, Rate uint64
-	Elapsed           time.Duration
 }
 
 // On returns the status of the replica on a store, and false if the shard has none there.

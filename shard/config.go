@@ -115,10 +115,9 @@ type Config struct {
 	ApplyWorkers int
 
 	// SyncDepth is how many synced commits one worker may have in flight: 1, or 2 with NoOverlap. While one is in flight,
-	// another starts only for at most PipelineGroups groups, 1, with little queued, and only if no group waits already.
+	// another starts only for a single group with little queued, and only if no group waits already.
 	// That saves a few clients a part of a sync, but more and smaller batches cost CPU time.
-	SyncDepth      int
-	PipelineGroups int
+	SyncDepth int
 	// NoOverlap has a group wait for the sync of each Ready before it takes the next, and steps no group in a pass that
 	// starts no sync. Acknowledgements and committed entries then wait for syncs that they do not depend on.
 	NoOverlap bool
@@ -255,7 +254,6 @@ func (c Config) withDefaults() Config {
 		orElse(&c.SyncDepth, 2) // or a lone client's acknowledgements would wait for the syncs of others
 	}
 	orElse(&c.SyncDepth, 1)
-	orElse(&c.PipelineGroups, 1)
 	orElse(&c.InlineBytes, 256<<10)
 	orElse(&c.BusyBytes, 64<<10)
 	orElse(&c.MaxSizePerMsg, 64<<10)

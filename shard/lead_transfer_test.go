@@ -322,62 +322,60 @@ func TestAStalledStoreHandsItsLeadershipsOver(t *testing.T) {
 	const shards = 6
 	key := func(i int) string { return string(rune('a' + i)) }
 	for _, tc := range []struct{ live, asleep bool }{{false, false}, {true, false}, {true, true}} {
-		for _, groups := range []int{1, 100} {
-			t.Run(fmt.Sprintf("leases %t, asleep %t, PipelineGroups %d", tc.live, tc.asleep, groups), func(t *testing.T) {
-				c := makeCluster(t, 3, func(cfg *Config) { cfg.PipelineGroups = groups }, tc.live, 0) // a nil Liveness has its own way to hand over
-				c.ticks(10)
-				n := c.nodes[1]
-				for i := range shards {
-					id := shardID(10 + i)
-					c.create(desc(id, key(i), key(i+1), 1, 2, 3))
-					c.until("led by store 1", func() bool {
-						if l := c.leader(id); l != nil && l != n {
-							_, _ = c.moveTo(l, id, n)
-						}
-						return c.leader(id) == n
-					})
+		t.Run(fmt.Sprintf("leases %t, asleep %t", tc.live, tc.asleep), func(t *testing.T) {
+			c := makeCluster(t, 3, nil, tc.live, 0) // a nil Liveness has its own way to hand over
+			c.ticks(10)
+			n := c.nodes[1]
+			for i := range shards {
+				id := shardID(10 + i)
+				c.create(desc(id, key(i), key(i+1), 1, 2, 3))
+				c.until("led by store 1", func() bool {
+					if l := c.leader(id); l != nil && l != n {
+						_, _ = c.moveTo(l, id, n)
+					}
+					return c.leader(id) == n
+				})
+			}
+			for i := range shards {
+				c.put(shardID(10+i), key(i), "1")
+			}
+			for i := range shards {
+				if id := shardID(10 + i); tc.asleep {
+					c.untilAsleep(id)
 				}
-				for i := range shards {
-					c.put(shardID(10+i), key(i), "1")
+			}
+			a := newResponses(t)
+			open, release := c.stall(n, op(wire.OpPut, 10, key(0), "2"), a)
+			queued := c.write(n, op(wire.OpPut, 10, key(0), "3"), a, time.Hour) // behind the Ready that hangs
+			ticks := 0
+			for moved := 0; moved < shards; ticks++ {
+				if ticks > 2 {
+					t.Fatalf("%d of %d shards are led elsewhere after %d ticks", moved, shards, ticks)
 				}
+				c.tickDraining(n)
+				moved = 0
 				for i := range shards {
-					if id := shardID(10 + i); tc.asleep {
-						c.untilAsleep(id)
+					if l := c.leader(shardID(10 + i)); l != nil && l != n {
+						moved++
 					}
 				}
-				a := newResponses(t)
-				open, release := c.stall(n, op(wire.OpPut, 10, key(0), "2"), a)
-				queued := c.write(n, op(wire.OpPut, 10, key(0), "3"), a, time.Hour) // behind the Ready that hangs
-				ticks := 0
-				for moved := 0; moved < shards; ticks++ {
-					if ticks > 2 {
-						t.Fatalf("%d of %d shards are led elsewhere after %d ticks", moved, shards, ticks)
-					}
-					c.tickDraining(n)
-					moved = 0
-					for i := range shards {
-						if l := c.leader(shardID(10 + i)); l != nil && l != n {
-							moved++
-						}
-					}
-				}
-				if ans, ok := a.of(queued); !ok || ans.Code != wire.NotLeader || ans.Arg == 0 {
-					t.Errorf("the write that was not proposed: answered %t, %s, try %d", ok, ans.Code, ans.Arg)
-				}
-				for range n.store.cfg.ElectionTick {
-					c.tickDraining(n)
-				}
-				if ans, ok := a.of(open); !ok || ans.Code != wire.Ambiguous {
-					t.Errorf("the write whose sync hangs: answered %t, %s", ok, ans.Code)
-				}
-				release()
-				for i := range shards {
-					c.until("a leader", func() bool { return c.leader(shardID(10+i)) != nil })
-					c.put(shardID(10+i), key(i), "4")
-					c.everywhere(shardID(10+i), key(i), "4")
-				}
-			})
-		}
+			}
+			if ans, ok := a.of(queued); !ok || ans.Code != wire.NotLeader || ans.Arg == 0 {
+				t.Errorf("the write that was not proposed: answered %t, %s, try %d", ok, ans.Code, ans.Arg)
+			}
+			for range n.store.cfg.ElectionTick {
+				c.tickDraining(n)
+			}
+			if ans, ok := a.of(open); !ok || ans.Code != wire.Ambiguous {
+				t.Errorf("the write whose sync hangs: answered %t, %s", ok, ans.Code)
+			}
+			release()
+			for i := range shards {
+				c.until("a leader", func() bool { return c.leader(shardID(10+i)) != nil })
+				c.put(shardID(10+i), key(i), "4")
+				c.everywhere(shardID(10+i), key(i), "4")
+			}
+		})
 	}
 }
 

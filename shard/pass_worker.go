@@ -298,7 +298,7 @@ func (w *worker) mayStart(n int) bool {
 	case len(w.awaitingSync) > 0:
 		return false // with one small sync after the other, the disk would never be free for those that wait
 	}
-	return n <= w.store.cfg.PipelineGroups && w.light()
+	return n <= 1 && w.light()
 }
 
 // lightBytes is the most bytes of queued writes that count as those of a lone client.

@@ -49,7 +49,7 @@ func (r *round) tolerance(total, stores int) int {
 func (r *round) eligible() []*projectedStore {
 	var out []*projectedStore
 	for i := range r.stores {
-		if a := &r.stores[i]; a.takesReplicas() && a.alive && !a.slow && a.hasRoom(0, r.cfg, true) {
+		if a := &r.stores[i]; a.takesReplicas() && a.alive && !a.slow && a.hasRoom(0, true) {
 			out = append(out, a)
 		}
 	}

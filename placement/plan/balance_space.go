@@ -14,7 +14,7 @@ import (
 func (r *round) relieveFullStores(eligible []*projectedStore) {
 	var full []*projectedStore
 	for i := range r.stores {
-		if a := &r.stores[i]; a.alive && !a.leaving() && a.shortOfSpace(r.cfg) {
+		if a := &r.stores[i]; a.alive && !a.leaving() && a.shortOfSpace() {
 			full = append(full, a)
 		}
 	}

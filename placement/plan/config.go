@@ -71,10 +71,6 @@ type Config struct {
 	// store with fewer than HotFloor requests per second (1,000) is never busy enough for that.
 	HotTolerancePercent int
 	HotFloor            uint64
-	// A store gets replicas while it has a margin of free space above its own threshold, StoreReport.DiskLow. If it reports none, or
-	// if one of these fields is set, LowSpacePercent of its disk (10) must stay free instead, but at most LowSpaceBytes (16 GiB).
-	LowSpacePercent int
-	LowSpaceBytes   uint64
 
 	// SnapshotRate is the lowest speed of a snapshot that the planner expects, in bytes per second (4 MiB). Deadlines of
 	// operators follow from it.

@@ -228,7 +228,7 @@ func (p *Planner) WhyNode(v *ClusterView, cfg Config, id base.StoreID, running [
 	for _, line := range v.describeCopysetsOf(s) {
 		add("copyset", "%s", line)
 	}
-	if !a.takesReplicas() || !a.alive || a.slow || !a.hasRoom(0, &cfg, true) {
+	if !a.takesReplicas() || !a.alive || a.slow || !a.hasRoom(0, true) {
 		add("replicas", "the node gets no new replicas because it %s", r.whyIneligible(a))
 	}
 	if !slices.Contains(leads, a) {
@@ -303,9 +303,9 @@ func (r *round) whyIneligible(a *projectedStore) string {
 	if a.DiskCapacity == 0 {
 		return filterWhy[filterSpace]
 	}
-	figures := fmt.Sprintf("%s are free, and %s must stay free", formatBytes(a.DiskFree), formatBytes(a.keepFree(r.cfg, true)))
+	figures := fmt.Sprintf("%s are free, and %s must stay free", formatBytes(a.DiskFree), formatBytes(a.keepFree(true)))
 	if a.DiskLow > 0 {
-		figures += fmt.Sprintf(", or %s for a repair, because disk-low is %s", formatBytes(a.keepFree(r.cfg, false)), formatBytes(a.DiskLow))
+		figures += fmt.Sprintf(", or %s for a repair, because disk-low is %s", formatBytes(a.keepFree(false)), formatBytes(a.DiskLow))
 	}
 	return fmt.Sprintf("%s (%s)", filterWhy[filterSpace], figures)
 }

@@ -95,7 +95,7 @@ func TestAnExplicitDiskLowKeepsNoMoreFreeThanInAnyRelease(t *testing.T) {
 		if _, err := v.Report(&StoreReport{Store: 1, DiskCapacity: c.capacity * gib, DiskLow: c.low * gib, DiskLowIsSet: true}); err != nil {
 			t.Fatal(err)
 		}
-		if got := v.stores[1].keepFree(&Config{}, false); got != c.want*gib {
+		if got := v.stores[1].keepFree(false); got != c.want*gib {
 			t.Errorf("%+v: %s must stay free", c, formatBytes(got))
 		}
 	}

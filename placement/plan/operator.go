@@ -78,10 +78,8 @@ type Operator struct {
 	Other base.ShardID // merge
 
 	Priority Priority
-	// Maker is the checker or scheduler that proposed the operator. Part is the part of the planner that a person can
-	// pause.
+	// Maker is the checker or scheduler that proposed the operator.
 	Maker  string
-	Part   Parts
 	Reason string
 	// Bytes is the amount of data to copy.
 	Bytes   uint64

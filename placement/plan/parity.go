@@ -111,6 +111,6 @@ func (r *round) dropEvenVoter(sh *Shard) bool {
 func (p *Planner) CanTake(v *ClusterView, cfg Config, id base.ShardID, s *Store) bool {
 	cfg = cfg.WithDefaults()
 	r, sh := round{v: v, cfg: &cfg, p: p}, cmp.Or(v.shards[id], &Shard{ID: id})
-	hasRoom := (&projectedStore{Store: s}).hasRoom(sh.Size, &cfg, false)
+	hasRoom := (&projectedStore{Store: s}).hasRoom(sh.Size, false)
 	return v.isAlive(s, &cfg) && s.takesReplicas() && s.Unhealthy == "" && hasRoom && !r.hasFailedOften(sh, s)
 }

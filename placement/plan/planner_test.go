@@ -116,10 +116,9 @@ func TestReservedDiskSpaceTakesNoReplicas(t *testing.T) {
 }
 
 func TestTheMarginOfFreeSpaceIgnoresTheSizeOfTheDisk(t *testing.T) {
-	cfg := Config{}.WithDefaults()
 	for _, capacity := range []uint64{1 << 30, 500 << 30, 100 << 40} {
 		s := Store{DiskCapacity: capacity, DiskLow: 128 << 20}
-		if repair, balance := s.keepFree(&cfg, false), s.keepFree(&cfg, true); repair != 256<<20 || balance != 384<<20 {
+		if repair, balance := s.keepFree(false), s.keepFree(true); repair != 256<<20 || balance != 384<<20 {
 			t.Errorf("of %d GiB, a repair leaves %d MiB free and balance %d MiB", capacity>>30, repair>>20, balance>>20)
 		}
 	}

@@ -117,7 +117,7 @@ func (r *round) atLimit() bool {
 func (r *round) propose(op Operator, candidates []Candidate) {
 	sh := r.v.shards[op.Shard]
 	op.Epoch, op.Created = sh.Epoch, r.v.now
-	op.Maker, op.Part = r.maker, r.part
+	op.Maker = r.maker
 	if op.Kind == OpMove || op.Kind == OpRemove {
 		op.Replica = sh.ListedOn(op.From).Replica
 	}
@@ -151,22 +151,23 @@ func (r *round) recordUnserved(sh *Shard, why string, candidates []Candidate) {
 // hasRoom reports whether a store can take n more bytes. Some of the disk must stay free after these bytes and all
 // that are on their way. Balance asks for half as much free space again. Otherwise a nearly full store and one that is
 // just full enough would exchange shards for ever.
-func (a *projectedStore) hasRoom(n uint64, cfg *Config, balance bool) bool {
+func (a *projectedStore) hasRoom(n uint64, balance bool) bool {
 	if a.Disk != DiskOK {
 		return false
 	}
 	if a.DiskCapacity == 0 {
 		return true
 	}
-	return a.DiskFree >= a.keepFree(cfg, balance)+n+a.incoming
+	return a.DiskFree >= a.keepFree(balance)+n+a.incoming
 }
 
 // keepFree returns how much of a store's disk must stay free: the margin above the threshold that the store reports.
-func (s *Store) keepFree(cfg *Config, balance bool) uint64 {
-	share := min(s.DiskCapacity/100*uint64(cmp.Or(cfg.LowSpacePercent, 10)), cmp.Or(cfg.LowSpaceBytes, 16<<30))
+// If it reports none, that is a tenth of the disk, but at most 16 GiB.
+func (s *Store) keepFree(balance bool) uint64 {
+	share := min(s.DiskCapacity/100*10, 16<<30)
 	keep := freespace.ReplicaFloor(s.DiskLow, share, s.diskLowIsSet)
-	if s.DiskLow == 0 || cfg.LowSpacePercent != 0 || cfg.LowSpaceBytes != 0 {
-		keep = max(share, s.DiskLow)
+	if s.DiskLow == 0 {
+		keep = share
 	}
 	if balance {
 		keep += keep / 2
@@ -177,7 +178,7 @@ func (s *Store) keepFree(cfg *Config, balance bool) uint64 {
 // storesWithoutRoom returns the number of stores whose disk is too full for balance to give them replicas.
 func (r *round) storesWithoutRoom() (n int) {
 	for i := range r.stores {
-		if a := &r.stores[i]; a.takesReplicas() && a.alive && !a.hasRoom(0, r.cfg, true) {
+		if a := &r.stores[i]; a.takesReplicas() && a.alive && !a.hasRoom(0, true) {
 			n++
 		}
 	}
@@ -185,8 +186,8 @@ func (r *round) storesWithoutRoom() (n int) {
 }
 
 // shortOfSpace reports whether replicas should move off a store because its disk is too full.
-func (a *projectedStore) shortOfSpace(cfg *Config) bool {
-	return a.Disk != DiskOK || a.DiskCapacity > 0 && a.DiskFree < a.keepFree(cfg, false)
+func (a *projectedStore) shortOfSpace() bool {
+	return a.Disk != DiskOK || a.DiskCapacity > 0 && a.DiskFree < a.keepFree(false)
 }
 
 // rejects returns the filter that keeps a replica of a shard off a store, and false if no filter does. It does not
@@ -205,7 +206,7 @@ func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 		return filterRule, true
 	case s.slow && (!r.recovered || s.Unhealthy != ""):
 		return filterUnhealthy, true
-	case !a.hasRoom(sh.Size, r.cfg, balance):
+	case !a.hasRoom(sh.Size, balance):
 		return filterSpace, true
 	case a.in >= r.cfg.StoreSnapshots:
 		return filterLimit, true

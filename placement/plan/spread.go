@@ -80,7 +80,7 @@ func (r *round) couldHold(c *vacancy, s *Store) bool {
 	}
 	allowed, _ := c.shard.rule.Allows(s)
 	return allowed && s.keepsReplicas() && r.v.now-lastWell < c.timeout &&
-		r.projected(s).hasRoom(c.shard.Size, r.cfg, false) && !r.hasFailedOften(c.shard, s)
+		r.projected(s).hasRoom(c.shard.Size, false) && !r.hasFailedOften(c.shard, s)
 }
 
 // hasFailedOften reports whether a store has used up its attempts, at this shard or at any shards in a row.

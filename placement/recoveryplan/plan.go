@@ -86,7 +86,6 @@ func (m *planner) chooseSurvivor(it *shardState) {
 		return // all its replicas are uninitialised, and will never get a state
 	}
 	if it.healthy = it.quorum(); it.healthy {
-		m.plan.Healthy++
 		if !slices.ContainsFunc(it.replicas, func(r Replica) bool { return r.Leads }) {
 			m.problem("%s has a quorum but no leader yet: wait for the election", it.id)
 		}

@@ -95,8 +95,6 @@ type Plan struct {
 	Known []*base.Descriptor
 	// Problems must be gone before the recovery can begin or continue.
 	Problems []string
-	// Healthy is the number of shards that have kept their quorum.
-	Healthy int
 }
 
 // Empty reports whether nothing is left to do.

@@ -60,7 +60,7 @@ func (c *Client) Status(ctx context.Context, id base.ShardID) (*placement.ShardS
 			}
 		}
 		if st := members[i].Status; st.ReplicaId == uint64(r.Replica) {
-			now.Applied, now.Bytes = st.Applied, st.DataBytes
+			now.Bytes = st.DataBytes
 		}
 		needsSnapshot = needsSnapshot || now.PendingSnapshot > 0
 		out.Progress = append(out.Progress, now)
@@ -79,7 +79,7 @@ func (c *Client) snapshotStatus(ctx context.Context, at base.StoreID, id base.Sh
 		if p.ShardId == uint64(id) && p.Sending {
 			now := &placement.SnapshotStatus{
 				To: base.ReplicaID(p.ToReplicaId), Phase: p.Phase, Done: p.BytesDone, Total: p.BytesTotal,
-				Rate: p.BytesPerSecond, Elapsed: time.Duration(p.ElapsedMs) * time.Millisecond,
+				Rate: p.BytesPerSecond,
 			}
 			if p.NoRoom {
 				now.NoRoom = p.Declined
