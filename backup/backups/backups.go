@@ -41,6 +41,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
@@ -245,6 +246,6 @@ func (s *Service) peers() longjob.Peers[peerClient] {
 
 // isFinal reports whether trying again is of no use.
 func isFinal(err error) bool {
-	code := status.Code(longjob.Status(err))
+	code := status.Code(errcode.Status(err))
 	return code == codes.InvalidArgument || code == codes.FailedPrecondition
 }

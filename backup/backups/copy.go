@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/longjob"
 )
@@ -248,7 +249,7 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 			startNext(r.node)
 			continue
 		}
-		failure = longjob.AtNode(base.StoreID(r.node), r.err)
+		failure = errcode.AtNode(base.StoreID(r.node), r.err)
 		if failures[r.node]++; status.Code(failure) != codes.Unknown { // the node or its copy is gone
 			failures[r.node] = storageAttempts
 		}

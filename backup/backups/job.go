@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/rpc"
@@ -154,7 +155,7 @@ func (j *job) advance(ctx context.Context, failure error) (now *pb.BackupJob, er
 
 // withStorage runs f on the job's location, and returns a status.
 func (j *job) withStorage(f func(backup.Storage) error) error {
-	return longjob.RunningStatus(backup.Use(j.claimed.Spec.Url, j.s.cfg.Access, f))
+	return errcode.RunningStatus(backup.Use(j.claimed.Spec.Url, j.s.cfg.Access, f))
 }
 
 // retry opens the location again for each try of a step.

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
@@ -397,7 +398,7 @@ func (r *round) wave(ctx context.Context, reqs shipment) (cursors map[base.Store
 			r.s.shippers.note(node, err, r.s.cfg.Clock.Boot())
 		}
 		if err != nil {
-			r.failed[node], r.failure, ok = true, longjob.AtNode(node, err), false
+			r.failed[node], r.failure, ok = true, errcode.AtNode(node, err), false
 			continue
 		}
 		for _, p := range resp.Pieces {

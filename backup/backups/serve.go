@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/longjob"
@@ -34,7 +35,7 @@ func failedPrecondition(format string, args ...any) error {
 
 // withStorage runs f on a location, and returns a status.
 func (s *Service) withStorage(url string, f func(backup.Storage) error) error {
-	return longjob.Status(backup.Use(url, s.cfg.Access, f))
+	return errcode.Status(backup.Use(url, s.cfg.Access, f))
 }
 
 // change updates the catalog for an admin, and tells the coordinator.
@@ -61,13 +62,13 @@ func (s *Service) askNodes(ctx context.Context, url, id string) (_ nodeKeys, ref
 	req := &pb.CheckBackupLocationRequest{Url: url, Id: id}
 	own, err := s.CheckBackupLocation(ctx, req)
 	if err != nil {
-		return nil, longjob.AtNode(s.cfg.Node, err)
+		return nil, errcode.AtNode(s.cfg.Node, err)
 	}
 	keys := nodeKeys{s.cfg.Node: own.KeyIds}
 	others := slices.DeleteFunc(s.nodes(), func(node base.StoreID) bool { return node == s.cfg.Node })
 	for _, r := range longjob.Bind(s.peers(), s.CheckBackupLocation, peerClient.CheckBackupLocation).AskAll(ctx, askTimeout, others, req) {
 		if isFinal(r.Err) {
-			refusal = cmp.Or(refusal, longjob.AtNode(r.Node, r.Err))
+			refusal = cmp.Or(refusal, errcode.AtNode(r.Node, r.Err))
 		} else if r.Err == nil {
 			keys[r.Node] = r.Resp.KeyIds
 		}
@@ -173,7 +174,7 @@ func (s *Service) CreateBackup(ctx context.Context, req *pb.CreateBackupRequest)
 // DeleteBackup implements BackupService. It is a job so that no backup is in progress that builds on the deleted one.
 func (s *Service) DeleteBackup(ctx context.Context, req *pb.DeleteBackupRequest) (*pb.DeleteBackupResponse, error) {
 	if _, err := backup.ParseID(req.Id); err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	if err := s.withStorage(req.Url, func(st backup.Storage) error {
 		if _, err := backup.ReadManifest(ctx, st, req.Id); !errors.Is(err, backup.ErrDamaged) {

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -55,9 +56,9 @@ func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLo
 		return checkShared(ctx, st, req.Id)
 	})
 	if req.Id != "" {
-		err = longjob.RunningStatus(err)
+		err = errcode.RunningStatus(err)
 	}
-	return resp, longjob.Status(err)
+	return resp, errcode.Status(err)
 }
 
 // checkShared fails unless this node sees what the coordinator has written, and has its key.
@@ -89,7 +90,7 @@ func (s *Service) backUpShard(ctx context.Context, req *pb.BackUpShardRequest, s
 	err := w.write(ctx)
 	stop()
 	if err != nil {
-		return longjob.RunningStatus(err)
+		return errcode.RunningStatus(err)
 	}
 	last := w.news()
 	if last.ShardJson, err = json.Marshal(w.shard); err != nil {

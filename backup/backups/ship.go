@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
@@ -41,7 +42,7 @@ const (
 // PollArchive implements BackupPeerService.
 func (s *Service) PollArchive(ctx context.Context, req *pb.PollArchiveRequest) (*pb.PollArchiveResponse, error) {
 	if err := s.recording.Acquire(ctx, 1); err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	defer s.recording.Release(1)
 	if !s.records(req.Timeline) { // only the catalog can tell which of the two is out of date
@@ -140,7 +141,7 @@ func (s *Service) shipChanges(ctx context.Context, req *pb.ShipChangesRequest, s
 // ship writes the encoded events of an overlay, and the pieces of a request.
 func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest, overlay []byte) (*pb.ShipChangesResponse, error) {
 	if err := s.shipping.Acquire(ctx, 1); err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	defer s.shipping.Release(1)
 	recording := s.cfg.Engine.Recording()
@@ -182,7 +183,7 @@ func (s *Service) ship(ctx context.Context, req *pb.ShipChangesRequest, overlay 
 		}
 		return err
 	})
-	return resp, longjob.Status(err)
+	return resp, errcode.Status(err)
 }
 
 // spareWriter keeps the buffers of the last call of ShipChanges. Allocating that much in each round would delay the clients' writes.

@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/longjob"
@@ -98,7 +99,7 @@ func (s *Service) TrackWrites(ctx context.Context, req *pb.TrackWritesRequest) (
 	if req.Token != "" {
 		t, err := s.cfg.Engine.TrackWrites(ctx, routingSpan(spanOf(req.Target)))
 		if err != nil {
-			return nil, longjob.Status(err)
+			return nil, errcode.Status(err)
 		}
 		s.trackers.add(&tracker{WriteTracker: t, target: req.Target, name: req.Token})
 	}

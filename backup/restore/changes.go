@@ -17,9 +17,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -120,7 +120,7 @@ func (s *Service) replayChanges(ctx context.Context, storage backup.Storage, req
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
 	if err := s.staging.Acquire(ctx, 1); err != nil { // which bounds the memory
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	defer s.staging.Release(1)
 	net, floor, err := readNetEffect(ctx, storage, req, files)

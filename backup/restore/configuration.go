@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/longjob"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -38,7 +38,7 @@ func (j *job) readConfiguration() (err error) {
 		return nil
 	}
 	if j.configuration, err = j.manifest.Configuration(); err != nil {
-		return longjob.Status(err)
+		return errcode.Status(err)
 	}
 	switch {
 	case !j.req.WithConfiguration:

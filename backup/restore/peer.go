@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -39,12 +40,12 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	}
 	id, resp := base.ShardID(req.ShardId), &pb.StageRowsResponse{}
 	if resp.Stamp, err = s.awaitReplica(ctx, id); err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	} else if resp.Stamp >= cmd.Version {
 		return resp, nil
 	}
 	if err := s.staging.Acquire(ctx, 1); err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	defer s.staging.Release(1)
 	err = s.stageTables(shard.TablesOf(id, &cmd), storedBytes(files...), func(add engine.RowFunc) error {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
@@ -132,7 +133,7 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest)
 	take := func(r reply) (failed bool) {
 		switch {
 		case slices.Contains(finalCodes, status.Code(r.Err)):
-			fatal = finalError{longjob.AtNode(r.Node, r.Err)}
+			fatal = finalError{errcode.AtNode(r.Node, r.Err)}
 		case r.Err != nil:
 			err = fmt.Errorf("stage rows of %s on %s: %s", d.Shard, r.Node, longjob.Text(r.Err))
 			p.log.Info("a replica could not read its rows from the backup", "reason", err)

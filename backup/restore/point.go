@@ -13,9 +13,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -38,7 +38,7 @@ func (s *Service) findPoint(ctx context.Context, storage backup.Storage, req *pb
 		err = source.Outdated
 	}
 	if err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	return source, nil
 }

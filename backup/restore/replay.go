@@ -20,6 +20,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
@@ -394,7 +395,7 @@ func (r *replayer) replayStream(ctx context.Context, node base.StoreID, stream *
 		resp, err := replay(call, at, req)
 		cancel()
 		if at == r.cfg.Node && slices.Contains(finalCodes, status.Code(err)) { // another node may just be set up wrongly
-			return finalError{longjob.AtNode(at, err)}
+			return finalError{errcode.AtNode(at, err)}
 		} else if err != nil {
 			return fmt.Errorf("replay changes on %s: %s", at, longjob.Text(err))
 		} else if resp.HigherEpoch != 0 {

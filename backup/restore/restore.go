@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/longjob"
@@ -110,7 +111,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	storage, err := backup.Open(req.Url, s.cfg.Storage)
 	if err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	defer storage.Close()
 	cluster, err := placement.NewDirectory(s.cfg.Meta).Cluster(ctx)
@@ -136,7 +137,7 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		}
 		m, notes = point.Manifest, point.Notes
 	} else if m, notes, err = backup.FindBackup(ctx, storage, req.BackupId, earlier); err != nil {
-		return nil, longjob.Status(err)
+		return nil, errcode.Status(err)
 	}
 	j := &job{
 		Service: s, manifest: m, point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
@@ -395,7 +396,7 @@ func (j *job) retry(ctx context.Context, step func() error) error {
 	case err == nil || isFinal(err):
 		return err
 	case ctx.Err() != nil:
-		return longjob.Status(ctx.Err())
+		return errcode.Status(ctx.Err())
 	}
 	return status.Errorf(codes.Unknown, "no progress for %s: %s", failedFor.Round(time.Second), longjob.Text(err))
 }

@@ -26,11 +26,11 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
@@ -205,7 +205,7 @@ func stepStatus(err error) error {
 	case errors.Is(err, engine.ErrNoRoom):
 		return status.Error(codes.ResourceExhausted, err.Error())
 	}
-	return longjob.RunningStatus(err)
+	return errcode.RunningStatus(err)
 }
 
 func isFinal(err error) bool {

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/rpc"
@@ -30,7 +31,7 @@ func (j *job) withLocation(f func(backup.Storage) error) error {
 
 // storageError returns an error of the storage as a status for retry.
 func (s *Service) storageError(err error) error {
-	err = longjob.AtNode(s.cfg.Node, stepStatus(err))
+	err = errcode.AtNode(s.cfg.Node, stepStatus(err))
 	if slices.Contains(finalCodes, status.Code(err)) {
 		return finalError{err}
 	}

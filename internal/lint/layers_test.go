@@ -23,6 +23,7 @@ var layers = map[string]int{
 	"internal/...": 0, // these may import each other
 	"backup":       0,
 
+	"backup/errcode": 1,
 	"engine/...":     1,
 	"transport":      1,
 	"placement/plan": 1,
@@ -99,8 +100,8 @@ var only = []struct {
 	{"go.etcd.io/etcd/raft/v3/quorum", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
 	{"google.golang.org/grpc", []string{"api/...", "transport", "snapshotter", "node/...", "client", "client/admin", "client/clienttest",
-		"embed", "backup/backups", "backup/restore", "keyspace/...", "internal/etcd/...", "internal/longjob", "internal/members",
-		"internal/nodetls", "internal/rpc", "internal/rpcserver", "internal/scanqueue",
+		"embed", "backup/backups", "backup/errcode", "backup/restore", "keyspace/...", "internal/etcd/...", "internal/longjob",
+		"internal/members", "internal/nodetls", "internal/rpc", "internal/rpcserver", "internal/scanqueue",
 		"internal/test/etcdtest", "e2e/harness", "e2e/history", "e2e/workload"},
 		"everything else goes through these"},
 	{module + "/internal/etcd/protocol",

@@ -1,5 +1,5 @@
-// Package longjob has what views, backups and restores share: calls to nodes, retries, progress, and the status codes of storage
-// errors. It knows no stage of any job. Each job passes its timeouts and its final errors as values.
+// Package longjob has what views, backups and restores share: calls to nodes, retries and progress. It knows no stage of
+// any job. Each job passes its timeouts and its final errors as values.
 package longjob
 
 import (

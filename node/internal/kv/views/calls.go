@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
@@ -28,7 +27,7 @@ func bind[Q, R any](
 		defer cancel()
 		resp, err := call(ctx, node, req)
 		if err != nil {
-			return nil, longjob.AtNode(node, status.Convert(err).Err()) // it is no error of the backup storage
+			return nil, longjob.AtNode(node, err)
 		}
 		return resp, nil
 	}

@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -468,7 +469,7 @@ func (f *feeder) ended(detail string) error {
 // cannotRead returns the status of a failure that another node may not have.
 func (f *feeder) cannotRead(err error) error {
 	code := codes.Unavailable
-	if status.Code(longjob.RunningStatus(err)) == codes.InvalidArgument { // such as a missing key
+	if status.Code(errcode.RunningStatus(err)) == codes.InvalidArgument { // such as a missing key
 		code = codes.FailedPrecondition
 	}
 	return status.Errorf(code, "%s cannot read the archive; see `shardctl backup status`: %v", f.s.cfg.Node, err)

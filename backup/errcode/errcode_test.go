@@ -1,4 +1,4 @@
-package longjob
+package errcode
 
 import (
 	"context"
