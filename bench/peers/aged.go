@@ -33,7 +33,6 @@ type agedLoad struct {
 	Mixed      time.Duration `json:"mixed_ns"`
 	Rest       time.Duration `json:"rest_ns"`
 	Flags      []string      `json:"shardd_flags"`
-	Cold       bool          `json:"cold,omitempty"`
 }
 
 type agedConfig struct {
@@ -67,7 +66,6 @@ func agedCommand() *cobra.Command {
 	f.DurationVar(&cfg.Interval, "interval", 10*time.Second, "time of one sample, and of each read load without updates")
 	f.DurationVar(&cfg.Mixed, "mixed", 30*time.Second, "time of each workload beside updates at half their peak rate; 0 skips them")
 	f.DurationVar(&cfg.Rest, "rest", 100*time.Second, "idle time before the last read loads; 0 skips them")
-	f.BoolVar(&cfg.Cold, "cold", false, "empty the page cache after the updates, and measure only how YCSB C recovers")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, for both builds; repeatable")
 	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the last sample of each phase")
 	f.StringVar(&cfg.Programs.Bin, "bin", "", "directory with etcd's server binary (default: build it)")

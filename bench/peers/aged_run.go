@@ -136,9 +136,6 @@ func (r *agedRun) runPhases(ctx context.Context) error {
 		sum := mergeSamples(r.Samples)
 		done = sum.Ops >= r.Load.Overwrites*float64(r.rows()) && sum.Seconds >= r.Load.Updates.Seconds()
 	}
-	if r.Load.Cold {
-		return r.recoverFromCold(ctx)
-	}
 	peak, reads := slices.Max(values(r.Samples, agedSample.rate)), []string{"c", "c-uniform", "e"}
 	each := func(when string, workloads []string, length time.Duration, beside float64) error {
 		for _, w := range workloads {
@@ -158,23 +155,6 @@ func (r *agedRun) runPhases(ctx context.Context) error {
 	}
 	ctxutil.Sleep(ctx, r.Load.Rest)
 	return each("after a rest", reads, r.Load.Interval, 0)
-}
-
-// recoverFromCold runs YCSB C for three intervals from an empty page cache, and for two more after the rest.
-func (r *agedRun) recoverFromCold(ctx context.Context) error {
-	err := evict(r.data)
-	run := func(phase string) {
-		if err == nil {
-			err = r.sample(ctx, phase, "c", 0)
-		}
-	}
-	for i := range time.Duration(3) {
-		run(fmt.Sprint("c from ", i*r.Load.Interval))
-	}
-	ctxutil.Sleep(ctx, r.Load.Rest)
-	run("c after a rest")
-	run("c rested and warm")
-	return err
 }
 
 // sample runs a workload for one interval, beside so many uniform updates a second.

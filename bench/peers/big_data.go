@@ -220,9 +220,6 @@ func evict(dir string) error {
 			return err
 		}
 		f, err := os.Open(path)
-		if errors.Is(err, fs.ErrNotExist) { // a running server has deleted it
-			return nil
-		}
 		if err != nil {
 			return err
 		}

@@ -10,9 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sync/errgroup"
 
-	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/internal/sysinfo"
 )
 
@@ -27,7 +25,6 @@ type buildsConfig struct {
 	Dir      string
 	Records  int
 	Shards   int
-	Watches  int
 	Turns    int
 	Turn     time.Duration
 	Only     []string
@@ -59,7 +56,6 @@ func buildsCommand() *cobra.Command {
 	f.StringVar(&cfg.Dir, "dir", "", "directory for results.json (default: only print the results)")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
 	f.IntVar(&cfg.Shards, "shards", 16, "number of shards")
-	f.IntVar(&cfg.Watches, "watches", 0, "watches that stay open on each cluster, of keys between the records")
 	f.IntVar(&cfg.Turns, "turns", 20, "turns of each build in each cell")
 	f.DurationVar(&cfg.Turn, "turn", 3*time.Second, "measured time of a turn")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start for both; repeatable")
@@ -93,8 +89,6 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 	if err != nil {
 		return err
 	}
-	ctx, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
 	var pair [2]*system
 	for i, binary := range []string{cfg.Old, cfg.New} {
 		cluster := sharddCluster{binary: binary, dir: filepath.Join(work, fmt.Sprint(i)), flags: slices.Concat(cfg.Flags, cfg.Own[i])}
@@ -107,9 +101,6 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 			return fmt.Errorf("%s: %w", binary, err)
 		}
 		defer func() { err = errors.Join(err, pair[i].close()) }()
-		if err := watchBetweenRecords(ctx, fail, pair[i], load, cfg.Watches); err != nil {
-			return fmt.Errorf("%s: %w", binary, err)
-		}
 	}
 	fmt.Printf("%s; %d records of 1 KiB, %d turns of %s each\n\n", sysinfo.DescribeMachine(), cfg.Records, cfg.Turns, cfg.Turn)
 	fmt.Println("| cell | old ops/s | new ops/s | ratio (half of the pairs lie within) | server CPU us/op old / new | " +
@@ -122,7 +113,7 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 		}
 		row, err := compareBuilds(ctx, pair, spec, sizes, cfg.Turns)
 		if err != nil {
-			return fmt.Errorf("cell %s: %w", spec, cmp.Or(context.Cause(ctx), err))
+			return fmt.Errorf("cell %s: %w", spec, err)
 		}
 		rows = append(rows, row)
 		if cfg.Profiles == "" {
@@ -136,21 +127,6 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 		return nil
 	}
 	return writeFigures(cfg.Dir, rows)
-}
-
-// watchBetweenRecords opens n watches that no operation concerns, evenly spread over the shards. It passes their errors to fail.
-func watchBetweenRecords(ctx context.Context, fail context.CancelCauseFunc, s *system, load ycsb.Properties, n int) error {
-	keys, err := ycsb.Splits(load, n+1)
-	if err != nil {
-		return err
-	}
-	s.background = n > 0
-	var starts errgroup.Group
-	starts.SetLimit(32)
-	for _, key := range keys {
-		starts.Go(func() error { return openWatch(ctx, fail, newGoAPI(nil, s.shardd), string(key)+"/", func() {}) })
-	}
-	return starts.Wait()
 }
 
 // profileCell runs one turn of a cell, and writes a CPU profile of each node to dir.

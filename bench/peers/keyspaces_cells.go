@@ -268,7 +268,7 @@ func (p *watchProbe) next(ctx context.Context) (time.Duration, error) {
 // measureSmall measures the cells that share a keyspace of one shard. Those that only read come first,
 // because the faster side would otherwise have more history.
 func (r *keyspacesRun) measureSmall(ctx context.Context, dir string) error {
-	// The history that the puts leave is larger than a shard of the default size.
+	// The keys and their history must stay in one shard.
 	return r.withSides(ctx, dir, 1, []string{"--split-size=4GiB", "--merge-size=-1"}, func(sides pair) error {
 		all, err := loadObjects(ctx, sides, r.Keys)
 		if err != nil {
