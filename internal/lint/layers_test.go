@@ -131,6 +131,7 @@ var never = []struct {
 		"apply is a pure function of state and entry"},
 	{"shard/liveness", []string{"engine", "shard/internal/sched", "transport", "go.etcd.io/etcd/raft/v3"},
 		"store liveness knows stores and durations, and nothing of raft"},
+	{"internal/longjob", []string{"backup"}, "views use it too; backup/errcode knows the errors of backup storage"},
 	{"internal/wire", []string{"google.golang.org/protobuf"}, "what is stored has a layout written by hand"},
 	{"internal/base", []string{"google.golang.org/protobuf"}, "what is stored has a layout written by hand"},
 	{"engine", []string{"google.golang.org/protobuf"}, "what is stored has a layout written by hand"},
