@@ -183,7 +183,7 @@ func (c *cloneRun) verify(what string, w *sim) {
 		if !r.done {
 			continue
 		}
-		resp := w.local(w.nodes[0], r.id, r.key)
+		resp := w.local(w.nodes[0], r.op.Shard, r.key)
 		switch {
 		case r.response.Code == wire.OK && (resp.Code != wire.OK || string(resp.Payload) != r.value || resp.Arg != r.response.Arg):
 			t.Errorf("%s: acknowledged %s is lost: %s", what, r.name, resp.Code)

@@ -15,7 +15,7 @@
 // An observer watches both: it checks the published properties of raft on every message and on every log, over all
 // restarts. Package e2e/history also checks that the clients of a live cluster saw a linearizable history.
 //
-// All random fault runs of shard.Store are here, and faults_test.go has their one driver. Package shard keeps the scripted cases.
+// All random fault runs of shard.Store are here, and faults_test.go has their one driver. Package shard keeps the cases that need its private state.
 //
 // SHARDD_TORTURE=minutes runs the random tests for so long instead of a few seconds. SHARDD_SEED=n runs them with one
 // seed.

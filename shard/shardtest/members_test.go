@@ -16,7 +16,7 @@ import (
 func (sc *script) membership(d *datadriven.TestData) {
 	n := sc.node(d)
 	if d.Cmd == "transfer" {
-		sc.s.transfer(n, sc.id, base.StoreID(number(sc.t, d, "to", 0)))
+		sc.s.transfer(n, sc.shardOf(d), base.StoreID(number(sc.t, d, "to", 0)))
 		return
 	}
 	var changes []shard.ReplicaChange
@@ -25,10 +25,10 @@ func (sc *script) membership(d *datadriven.TestData) {
 		op   shard.ReplicaOp
 	}{{"add", shard.AddLearner}, {"promote", shard.Promote}, {"demote", shard.Demote}, {"remove", shard.Remove}} {
 		for _, on := range sc.nodes(d, op.name) {
-			changes = append(changes, shard.ReplicaChange{Op: op.op, Store: on.id})
+			changes = append(changes, shard.ReplicaChange{Op: op.op, Store: on.id, Repair: d.HasArg("repair")})
 		}
 	}
-	sc.s.change(n, sc.id, uint64(number(sc.t, d, "ver", 0)), changes...)
+	sc.s.change(n, sc.shardOf(d), uint64(number(sc.t, d, "ver", 0)), changes...)
 }
 
 // change asks a store for a change of replicas without waiting; its outcome is traced, and kept.
@@ -39,27 +39,24 @@ func (s *sim) change(n *node, id base.ShardID, confVer uint64, changes ...shard.
 	}
 	c := &changeCall{name: strings.Join(names, ", ")}
 	store := n.store
-	go func() {
-		desc, err := store.ChangeReplicas(context.Background(), id, confVer, changes)
-		s.trace.Lock()
-		c.done, c.desc, c.err = true, desc, err
-		s.trace.Unlock()
+	s.async(func() { c.desc, c.err = store.ChangeReplicas(context.Background(), id, confVer, changes) }, func() {
+		c.done = true
 		var ce *shard.ChangeError
 		switch {
-		case err == nil:
-			s.logf("%s: %s", c.name, shape(desc))
-		case errors.As(err, &ce):
+		case c.err == nil:
+			s.logf("%s: %s", c.name, shape(c.desc))
+		case errors.As(c.err, &ce):
 			s.logf("%s: refused: %s", c.name, ce.Reason)
-		case errors.Is(err, shard.ErrAmbiguousChange):
+		case errors.Is(c.err, shard.ErrAmbiguousChange):
 			s.logf("%s: ambiguous", c.name)
 		default:
-			s.logf("%s: %v", c.name, err)
+			s.logf("%s: %v", c.name, c.err)
 		}
-	}()
+	})
 	return c
 }
 
-// changeCall is one change asked for. Its fields are guarded by the sim's trace.
+// changeCall is one change asked for.
 type changeCall struct {
 	name string
 	done bool
@@ -67,22 +64,25 @@ type changeCall struct {
 	err  error
 }
 
-func (s *sim) outcome(c *changeCall) (done bool, err error) {
-	s.trace.Lock()
-	defer s.trace.Unlock()
-	return c.done, c.err
-}
-
 // transfer asks a store to hand a shard over without waiting.
 func (s *sim) transfer(n *node, id base.ShardID, to base.StoreID) {
 	store := n.store
-	go func() {
-		if term, err := store.Transfer(context.Background(), id, to); err != nil {
-			s.logf("transfer to %s: %v", to, err)
-		} else {
-			s.logf("transfer to %s: term %d", to, term)
+	s.report(fmt.Sprint("transfer to ", to), func() (string, error) {
+		term, err := store.Transfer(context.Background(), id, to)
+		return fmt.Sprint("term ", term), err
+	})
+}
+
+// report starts a blocking call to a store, and traces its result or its error once it has returned.
+func (s *sim) report(name string, blocking func() (string, error)) {
+	var result string
+	var err error
+	s.async(func() { result, err = blocking() }, func() {
+		if err != nil {
+			result = describeError(err)
 		}
-	}()
+		s.logf("%s: %s", name, result)
+	})
 }
 
 // members shows what each store knows of the shard.

@@ -87,8 +87,8 @@ func (m *moveRun) change(changes ...shard.ReplicaChange) {
 	m.s.until("change", func() bool {
 		synctest.Wait()
 		if c != nil {
-			if done, err := m.s.outcome(c); !done || err == nil {
-				return done
+			if !c.done || c.err == nil {
+				return c.done
 			}
 		}
 		if n := m.s.leader(7); n != nil {
@@ -120,7 +120,7 @@ func (m *moveRun) verify(what string, w *sim) {
 	d := w.leader(7).desc(7)
 	synctest.Wait()
 	for _, c := range m.calls {
-		if done, err := m.s.outcome(c); done && err == nil && d.Epoch.ConfVer < c.desc.Epoch.ConfVer {
+		if c.done && c.err == nil && d.Epoch.ConfVer < c.desc.Epoch.ConfVer {
 			t.Errorf("%s: %s was acknowledged at %s and is lost: %s", what, c.name, c.desc.Epoch, d)
 		}
 	}

@@ -329,7 +329,7 @@ func (o *observer) completeLocked(g *group, s base.StoreID, d *diskLog, m *membe
 		}
 		return ents[index-ents[0].Index].Term
 	}
-	for i := m.verified + 1; i <= g.last; i++ {
+	for i := max(m.verified, d.st.Truncated.Index) + 1; i <= g.last; i++ {
 		c, ok := g.committed[i]
 		if ok && c.seen < term && at(i) != c.term {
 			o.failLocked("leader completeness: %s leads %s in term %d without entry %d of term %d, committed by term %d",

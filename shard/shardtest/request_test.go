@@ -3,6 +3,8 @@ package shardtest
 import (
 	"fmt"
 	"strings"
+	"sync/atomic"
+	"testing/synctest"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
@@ -17,8 +19,7 @@ import (
 type request struct {
 	node       *node
 	store      *shard.Store
-	id         base.ShardID
-	read       bool
+	op         wire.Op
 	key, value string
 	done       bool
 	confirmed  bool // of a read: ReadIndex said OK, the row has not been read yet
@@ -26,15 +27,24 @@ type request struct {
 	name       string
 }
 
-func (r *request) String() string {
-	out := fmt.Sprintf("%s: %s", r.name, r.response.Code)
+func (r *request) String() string { return r.name + ": " + describeResponse(r.response) }
+
+// describeResponse prints the code of a response, and what a client would learn from the rest.
+func describeResponse(resp wire.Response) string {
+	out := resp.Code.String()
 	switch {
-	case r.response.Code == wire.OK && r.read:
-		out += " " + string(r.response.Payload)
-	case r.response.Code == wire.NotLeader && r.response.Arg > 0:
-		out += fmt.Sprintf(" (n%d leads)", r.response.Arg)
-	case r.response.Code == wire.Busy:
-		out += fmt.Sprintf(" (%s)", r.response.Payload)
+	case resp.Code == wire.OK && len(resp.Payload) > 0:
+		out += " " + string(resp.Payload)
+	case resp.Code == wire.NotLeader && resp.Arg > 0:
+		out += fmt.Sprintf(" (n%d leads)", resp.Arg)
+	case resp.Code == wire.Busy:
+		out += fmt.Sprintf(" (%s)", resp.Payload)
+	case resp.Code == wire.EpochMismatch:
+		descs, err := wire.DecodeDescriptors(resp.Payload)
+		if err != nil {
+			return out + " " + err.Error()
+		}
+		out += ", see " + describeRanges(descs...)
 	}
 	return out
 }
@@ -45,7 +55,7 @@ func (r *request) Complete(_ uint64, resp wire.Response) {
 		r.node.s.t.Errorf("%s is answered twice: %s", r.name, resp.Code)
 	}
 	r.response = resp
-	if r.read && resp.Code == wire.OK {
+	if r.op.Code == wire.OpGet && resp.Code == wire.OK {
 		r.confirmed = true
 		return
 	}
@@ -53,13 +63,41 @@ func (r *request) Complete(_ uint64, resp wire.Response) {
 	r.node.s.logf("%s", r)
 }
 
-// reap reads the rows of confirmed reads.
+// call is a blocking call to a store.
+type call struct {
+	returned atomic.Bool
+	then     func()
+}
+
+// async runs a blocking call to a store until it waits for the store. Once it has returned, reap runs then on the test's goroutine,
+// so that the outcome has a fixed place in the trace.
+func (s *sim) async(blocking, then func()) {
+	c := &call{then: then}
+	s.calls = append(s.calls, c)
+	go func() {
+		blocking()
+		c.returned.Store(true)
+	}()
+	synctest.Wait()
+	s.reap()
+}
+
+// reap finishes the calls that have returned, and reads the rows of confirmed reads.
 func (s *sim) reap() {
+	calls := s.calls
+	s.calls = nil
+	for _, c := range calls {
+		if c.returned.Load() {
+			c.then()
+		} else {
+			s.calls = append(s.calls, c)
+		}
+	}
 	keep := s.reqs[:0]
 	for _, r := range s.reqs {
 		if r.confirmed && r.node.store == r.store {
 			r.confirmed, r.done = false, true
-			r.response = s.local(r.node, r.id, r.key)
+			r.response = s.read(r.node, r.op)
 			s.logf("%s", r)
 		}
 		if !r.done {
@@ -69,11 +107,19 @@ func (s *sim) reap() {
 	s.reqs = keep
 }
 
+// newOp returns an operation for a shard that has never been split or merged.
+func newOp(code wire.OpCode, id base.ShardID, key, value string) wire.Op {
+	return wire.Op{Code: code, Shard: id, Version: 1, Key: base.UserKey([]byte(key)), Value: []byte(value)}
+}
+
 // local reads what a store has applied.
 func (s *sim) local(n *node, id base.ShardID, key string) wire.Response {
 	s.t.Helper()
-	o := wire.Op{Code: wire.OpGet, Shard: id, Version: 1, Key: base.UserKey([]byte(key))}
-	var resp wire.Response
+	return s.read(n, newOp(wire.OpGet, id, key, ""))
+}
+
+func (s *sim) read(n *node, o wire.Op) (resp wire.Response) {
+	s.t.Helper()
 	if _, err := wire.DecodeResponse(n.store.Read(&o, nil), &resp); err != nil {
 		s.t.Fatal(err)
 	}
@@ -82,20 +128,29 @@ func (s *sim) local(n *node, id base.ShardID, key string) wire.Response {
 
 // put writes at a store without waiting. A time-out of 0 is the store's own.
 func (s *sim) put(n *node, id base.ShardID, key, value string, timeout time.Duration) *request {
-	o := wire.Op{Code: wire.OpPut, Shard: id, Version: 1, Key: base.UserKey([]byte(key)), Value: []byte(value)}
-	r := &request{node: n, store: n.store, id: id, key: key, value: value, name: "put " + key + "=" + value}
-	s.reqs = append(s.reqs, r)
-	n.store.Write([]shard.WriteRequest{{
-		Shard: id, Version: 1, Req: 1, Raw: o.Append(nil), Deadline: s.deadline(timeout), Waiter: r,
-	}})
-	return r
+	return s.submit(n, newOp(wire.OpPut, id, key, value), timeout)
 }
 
 // get reads linearizably at a store without waiting.
 func (s *sim) get(n *node, id base.ShardID, key string, timeout time.Duration) *request {
-	r := &request{node: n, store: n.store, id: id, key: key, read: true, name: "get " + key}
+	return s.submit(n, newOp(wire.OpGet, id, key, ""), timeout)
+}
+
+// submit hands a put or a get to a store.
+func (s *sim) submit(n *node, o wire.Op, timeout time.Duration) *request {
+	r := &request{node: n, store: n.store, op: o, key: string(o.Key[1:]), value: string(o.Value)}
 	s.reqs = append(s.reqs, r)
-	n.store.ReadIndex([]shard.ReadRequest{{Shard: id, Version: 1, Req: 1, Deadline: s.deadline(timeout), Waiter: r}})
+	if o.Code == wire.OpGet {
+		r.name = "get " + r.key
+		n.store.ReadIndex([]shard.ReadRequest{{
+			Shard: o.Shard, Version: o.Version, Key: o.Key, Req: 1, Deadline: s.deadline(timeout), Waiter: r,
+		}})
+		return r
+	}
+	r.name = "put " + r.key + "=" + r.value
+	n.store.Write([]shard.WriteRequest{{
+		Shard: o.Shard, Version: o.Version, Req: 1, Raw: o.Append(nil), Deadline: s.deadline(timeout), Waiter: r,
+	}})
 	return r
 }
 
@@ -179,7 +234,10 @@ func describeEntry(e *raftpb.Entry) string {
 	if len(e.Data) == 0 {
 		return "[" + at + "]"
 	}
-	_, rest, err := wire.DecodeEntry(e.Data)
+	h, rest, err := wire.DecodeEntry(e.Data)
+	if err == nil && h.Kind.Boundary() {
+		return "[" + at + " " + describeBoundary(h.Kind, rest) + "]"
+	}
 	for err == nil && len(rest) > 0 {
 		var o wire.Op
 		if _, rest, err = wire.DecodeOp(rest, &o); err == nil {

@@ -42,6 +42,11 @@ type sim struct {
 	leases bool
 	size   int
 	reqs   []*request
+	calls  []*call
+	// afterPoll is called after each pass of a store that had work.
+	afterPoll func(n *node)
+	// whenIdle is called when no store has work and no message is in flight. It reports whether it has changed that.
+	whenIdle func() (worked bool)
 	// atSync is called twice for every synced commit: before the sync has begun and after it, with nothing done between.
 	atSync func(n *node, when string)
 
@@ -178,13 +183,7 @@ func (s *sim) start(n *node) {
 	if err != nil {
 		s.t.Fatalf("store %s (seed %d): %v", n.id, s.seed, err)
 	}
-	s.obs.forget(n.id, func(id base.ShardID) bool {
-		m, ok, err := eng.Mark(id)
-		if err != nil {
-			s.t.Fatal(err)
-		}
-		return ok && m.ReplicaID == 0
-	})
+	s.forgetRemoved(n)
 	s.obs.boots(n.id, logs)
 	cfg := shard.Config{
 		Store: n.id, Incarnation: n.incarnation, Engine: eng, Sender: n, Clock: s.clock, Workers: 1, ApplyWorkers: 1,
@@ -217,6 +216,17 @@ func (s *sim) start(n *node) {
 	n.net = s.net.Node(n.id, n.store)
 	n.net.SetIncarnation(n.incarnation)
 	n.commits = map[base.ShardID]shard.Status{}
+}
+
+// forgetRemoved tells the observer which replicas a store no longer has.
+func (s *sim) forgetRemoved(n *node) {
+	s.obs.forget(n.id, func(id base.ShardID) bool {
+		m, ok, err := n.eng.Mark(id)
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		return ok && m.ReplicaID == 0
+	})
 }
 
 // Send implements shard.Sender: what leaves the store is observed, traced, and given to the network.
@@ -262,6 +272,7 @@ func (s *sim) stop(n *node) {
 		s.t.Error(err)
 	}
 	n.store, n.eng, n.filter = nil, nil, nil
+	synctest.Wait()
 	s.reap()
 }
 
@@ -305,6 +316,9 @@ func (s *sim) poll(n *node) (worked bool) {
 	}
 	worked = shard.Stepper{Store: n.store}.Poll()
 	synctest.Wait()
+	if worked && s.afterPoll != nil {
+		s.afterPoll(n)
+	}
 	s.reap()
 	if worked {
 		s.checkCommits(n)
@@ -325,7 +339,7 @@ func (s *sim) poll(n *node) (worked bool) {
 // checkCommits checks that a leader raises its commit index only to entries of its own term (section 5.4.2, figure 8).
 func (s *sim) checkCommits(n *node) {
 	for _, sum := range n.store.Summaries() {
-		id := sum.Desc.Shard
+		id := sum.Shard
 		st, ok := n.store.Status(id)
 		was, seen := n.commits[id]
 		n.commits[id] = st
@@ -366,7 +380,7 @@ func (s *sim) drainStores() {
 func (s *sim) settle() {
 	for {
 		s.drainStores()
-		if !s.net.Step() {
+		if !s.net.Step() && (s.whenIdle == nil || !s.whenIdle()) {
 			return
 		}
 	}
