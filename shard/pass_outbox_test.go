@@ -247,12 +247,7 @@ type shipper struct {
 	mu    sync.Mutex
 	queue []SnapshotRequest
 
-	hold    bool                                             // requests stay in the queue
-	down    func() bool                                      // the stream breaks before the installation
-	touch   func(m *engine.SnapshotMeta)                     // changes what is announced
-	staged  func(m *engine.SnapshotMeta, st *engine.Staging) // before the installation
-	done    []error                                          // outcomes, in order
-	shipped int                                              // chunks
+	hold bool // requests stay in the queue
 }
 
 func (s *shipper) Send(req SnapshotRequest) {
@@ -277,13 +272,6 @@ func (s *shipper) ship() bool {
 	s.queue = nil
 	s.mu.Unlock()
 	for _, req := range queue {
-		done := req.Done
-		req.Done = func(err error) {
-			s.mu.Lock()
-			s.done = append(s.done, err)
-			s.mu.Unlock()
-			done(err)
-		}
 		if err := s.carry(req); err != nil {
 			req.Done(err)
 		}
@@ -302,12 +290,6 @@ func (s *shipper) carry(req SnapshotRequest) error {
 	m, st, err := s.stage(req, to)
 	if err != nil {
 		return err
-	}
-	if s.staged != nil {
-		s.staged(m, st)
-	}
-	if s.down != nil && s.down() {
-		return errStoreDown
 	}
 	to.store.installs.installSnapshot(m, st, req.Done)
 	return nil
@@ -328,9 +310,6 @@ func (s *shipper) stage(req SnapshotRequest, to *testNode) (*engine.SnapshotMeta
 		Shard: req.Shard, From: req.From, To: req.To, FromStore: s.from.id, ToStore: req.ToStore, RaftTerm: req.Term,
 		Desc: v.Desc(), Applied: v.Applied(), ApproxBytes: v.ApproxBytes(),
 	}
-	if s.touch != nil {
-		s.touch(m)
-	}
 	if m.Applied.Index < req.Index {
 		return nil, nil, fmt.Errorf("the view is at %d, raft was told %d", m.Applied.Index, req.Index)
 	}
@@ -338,9 +317,6 @@ func (s *shipper) stage(req SnapshotRequest, to *testNode) (*engine.SnapshotMeta
 		return nil, nil, err
 	}
 	st, err := stageView(v, m, to.eng, s.c.stagings())
-	if err == nil {
-		s.shipped += int(st.Chunks())
-	}
 	return m, st, err
 }
 

@@ -32,7 +32,7 @@ import (
 // halt is a boundary entry, such as a split, at which a replica has stopped applying until the store carries it out.
 //
 // INVARIANT(halt): while replica.applyQueue.halt is set, the machine belongs to the step of that entry.
-// TestASplitGoesOnWhenTheStepInItsWayHasEnded tests that no later entry is applied meanwhile.
+// The script split/halted in package shardtest tests that no later entry is applied meanwhile.
 type halt struct {
 	store *Store
 	r     *replica

@@ -18,8 +18,8 @@ const (
 )
 
 var (
-	// namedTest is how a text names a test: package and function in one pair of backquotes.
-	namedTest = regexp.MustCompile("`([a-z0-9/]+) (Test[A-Za-z0-9]+)`")
+	// namedTest is how a text names a test: package and function in one pair of backquotes. A script is named as a subtest.
+	namedTest = regexp.MustCompile("`([a-z0-9/]+) (Test[A-Za-z0-9]+(?:/[a-z0-9_]+)*)`")
 	promise   = regexp.MustCompile(`(?m)^- (.+)$`)
 	// promiseEntry is the first words of a promise, followed by its tests on indented lines.
 	promiseEntry = regexp.MustCompile(`(?m)^([^#\s].*)\n((?:\t.+\n)*)`)
@@ -59,6 +59,9 @@ func testNames(t *testing.T) map[string]bool {
 	t.Helper()
 	out := map[string]bool{}
 	for _, name := range files(t) {
+		if script, ok := strings.CutPrefix(name, "shard/shardtest/testdata/"); ok {
+			out["shard/shardtest TestScripts/"+script] = true
+		}
 		if !strings.HasSuffix(name, "_test.go") {
 			continue
 		}
