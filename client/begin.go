@@ -63,17 +63,11 @@ func (r *Range) BeginAt(ctx context.Context, version uint64) (*Transaction, erro
 // openPast gives the transaction the state of its Range at a version, or at a new one if that is 0.
 func (tx *Txn) openPast(op string, version uint64) (err error) {
 	r := tx.scope
-	s := &state{spans: wire.Spans{r.span()}}
-	switch {
-	case r.db.closed.Load():
-		err = ErrClosed
-	case version != 0:
-		s.past, err = r.db.router.OpenPastAt(tx.ctx, s.spans, version)
-	case tx.writable:
-		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.Shareable|router.Confirmable)
-	default:
-		s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.Shareable)
+	if r.db.closed.Load() {
+		return opError(op, r.lo, ErrClosed)
 	}
+	s := &state{spans: wire.Spans{r.span()}}
+	s.past, err = r.db.router.OpenPast(tx.ctx, s.spans, router.Need{Shareable: true, Confirmable: tx.writable, Version: version})
 	if err != nil {
 		return opError(op, r.lo, err)
 	}

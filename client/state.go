@@ -119,7 +119,7 @@ func (r *Range) openState(ctx context.Context, spans wire.Spans, kind stateKind)
 		}
 	}
 	if !kind.lasting && !r.db.states.deniedLately() {
-		if s.past, err = r.db.router.OpenPast(ctx, s.spans, router.Exact); err == nil {
+		if s.past, err = r.db.router.OpenPast(ctx, s.spans, router.Need{Exact: true}); err == nil {
 			return s, nil
 		} else if !snapshotHelps(err) {
 			return nil, opError("read", r.lo, err)

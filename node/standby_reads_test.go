@@ -228,7 +228,7 @@ func TestAStandbyThatIsStuckBetweenTwoPointsSaysSo(t *testing.T) {
 		source.startArchive(continuousSchedule())
 		testutil.Result(standby.admin.Restore(testContext(t), &pb.RestoreRequest{Url: s3URL, Follow: true}, nil))(t)
 		routes, key := standby.procs[0].member().router, base.UserKey(followed[0])
-		unaware := testutil.Result(routes.FindState(testContext(t), wire.SpanOf(key), 0))(t)
+		unaware := testutil.Result(routes.FindState(testContext(t), wire.SpanOf(key), router.Need{}))(t)
 		unaware.Standby = false
 		if got := routes.GetOneState(testContext(t), [][]byte{key}, router.ReadMode{}, &unaware); !errors.Is(got.Errs[0], router.ErrHistoryLost) {
 			t.Errorf("a read at a version that was not chosen for a standby has ended with %v", got.Errs[0])

@@ -57,7 +57,7 @@ func (r *Router) ScanOneState(ctx context.Context, lo, hi []byte, o ScanOptions)
 
 		o.at = &state
 		if o.State == nil {
-			defer r.renew(r.nodesOf(ctx, wire.Spans{span}), false, func() uint64 { return state.Version }).stop()
+			defer r.renew(r.nodesOf(ctx, wire.Spans{span}), wire.Renewal{}, func() uint64 { return state.Version }).stop()
 		} else if isFirstPage {
 			defer r.keepFirstPage(ctx, &state)()
 		}
@@ -95,7 +95,7 @@ func (r *Router) openScan(ctx context.Context, span wire.Span, o ScanOptions) (p
 			o.Cutoff.Left = nil // the page is discarded
 		}
 	}
-	state, err := r.FindState(ctx, span, 0)
+	state, err := r.FindState(ctx, span, Need{})
 	if err != nil || !continued || oneShard || o.Limit == 0 || len(state.Silent) > 0 {
 		return page{}, state, err
 	}

@@ -1,6 +1,7 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
@@ -33,24 +34,10 @@ func (r *Router) OpenPast(ctx context.Context, spans wire.Spans, need Need) (*Pa
 	if err != nil {
 		return nil, err
 	}
-	return c.open(ctx, false), nil
-}
-
-// OpenPastAt is OpenPast for a version that another Past or a Tracker has.
-func (r *Router) OpenPastAt(ctx context.Context, spans wire.Spans, version uint64) (*Past, error) {
-	c, err := r.chooseAt(ctx, spans, version)
-	if err != nil {
-		return nil, err
-	}
-	return c.open(ctx, true), nil
-}
-
-// open has the nodes keep the history. borrowed is as in wire.Renewal.
-func (c *choice) open(ctx context.Context, borrowed bool) *Past {
-	version := c.Version
-	p := &Past{State: c.State, r: c.r, began: c.began, renewer: c.r.renew(c.nodesToAsk(ctx), borrowed, func() uint64 { return version })}
+	version, flags := c.Version, wire.Renewal{Borrowed: need.Version != 0}
+	p := &Past{State: c.State, r: r, began: c.began, renewer: r.renew(c.nodesToAsk(ctx), flags, func() uint64 { return version })}
 	runtime.AddCleanup(p, (*renewer).abandon, p.renewer)
-	return p
+	return p, nil
 }
 
 // Close ends the reader, so that the nodes keep nothing for it.
@@ -58,11 +45,8 @@ func (p *Past) Close() { p.renewer.stop() }
 
 // Get reads keys of the spans, as DoMany does. It fails with ErrHistoryLost or an *Error.
 func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Response, error) {
-	responses, err := p.r.getTracked(ctx, keys, p.when(), new(ReadSet))
-	for i := 0; i < len(responses) && err == nil; i++ {
-		err = p.r.check(&p.State, keys[i], nil, responses[i].Lag, responses[i].Flags)
-	}
-	return responses, err
+	g := p.r.getAt(ctx, keys, ReadMode{Expiry: true}, &p.State)
+	return g.Responses, cmp.Or(g.Errs...)
 }
 
 // Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.

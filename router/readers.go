@@ -71,12 +71,12 @@ type renewer struct {
 	}
 }
 
-// renew starts a renewer; see keepers for the nodes.
-func (r *Router) renew(nodes []base.StoreID, borrowed bool, version func() uint64) *renewer {
+// renew starts a renewer; see keepers for the nodes. Only the flags of kind are used.
+func (r *Router) renew(nodes []base.StoreID, kind wire.Renewal, version func() uint64) *renewer {
 	k := &renewer{r: r, nodes: nodes, version: version}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.mu.last.Borrowed = borrowed
+	k.mu.last = kind
 	k.mu.pauses = ctxutil.Backoff{First: 2 * wire.FirstRenewal, Most: wire.RenewalPause}
 	k.mu.timer = time.AfterFunc(wire.FirstRenewal, k.send)
 	return k
@@ -86,11 +86,7 @@ func (r *Router) renew(nodes []base.StoreID, borrowed bool, version func() uint6
 // wait long in the queue of a busy node, and the caller renews the State only once it has that page.
 func (r *Router) keepFirstPage(ctx context.Context, s *State) (stop func()) {
 	version := s.Version
-	k := r.renew(r.KeepersOf(ctx, wire.Spans{s.Span}), false, func() uint64 { return version })
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.mu.last.BestEffort = true
-	return k.stop
+	return r.renew(r.KeepersOf(ctx, wire.Spans{s.Span}), wire.Renewal{BestEffort: true}, func() uint64 { return version }).stop
 }
 
 func (k *renewer) send() {

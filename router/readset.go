@@ -103,7 +103,7 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 				add(p, rd)
 				return err
 			}
-			if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, 0); err != nil {
+			if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, Need{}); err != nil {
 				return err
 			}
 			*c = before

@@ -59,12 +59,12 @@ func (p *Past) NewTracker() *Tracker {
 }
 
 // Keep has the nodes keep the history of the Tracker's version until stop is called. They keep some seconds anyway.
-func (t *Tracker) Keep() (stop func()) { return t.r.renew(nil, false, t.Version).stop }
+func (t *Tracker) Keep() (stop func()) { return t.r.renew(nil, wire.Renewal{}, t.Version).stop }
 
 // KeepFor is Keep at the nodes of some spans, in a cluster of any size. It also ends when the Tracker is garbage collected.
 func (t *Tracker) KeepFor(ctx context.Context, spans wire.Spans) (stop func()) {
 	tracker := weak.Make(t)
-	k := t.r.renew(t.r.nodesOf(ctx, spans), false, func() uint64 {
+	k := t.r.renew(t.r.nodesOf(ctx, spans), wire.Renewal{}, func() uint64 {
 		if t := tracker.Value(); t != nil {
 			return t.Version()
 		}

@@ -43,19 +43,18 @@ const (
 )
 
 // Need says what a reader needs of its State, beyond the writes that were acknowledged before.
-type Need uint8
-
-const (
-	// Shareable is for a version that users see, and may pass to StateAt or OpenPastAt.
-	Shareable Need = 1 << iota
+type Need struct {
+	// Shareable is for a version that users see, and may pass to another reader.
+	Shareable bool
 	// Confirmable takes a further round trip, so that Tracker.Confirm seldom has to repeat the reads.
-	Confirmable
+	Confirmable bool
 	// Exact accepts only a state that was the present one at an instant, which the spans can have if they lie in one shard.
-	Exact
+	Exact bool
+	// Version is that of another reader's Shareable State, or 0. Both readers then have the same rows, and the other fields are ignored.
+	Version uint64
 
-	// askLeader takes the version of keys in one shard from its leader alone. The shard's own timestamp needs no ceiling.
-	askLeader
-)
+	askLeader bool // takes the version of keys in one shard from its leader alone, whose own timestamp needs no ceiling
+}
 
 // choice is a State that is being chosen.
 type choice struct {
@@ -75,31 +74,25 @@ func (r *Router) newChoice(spans wire.Spans) *choice {
 
 // FindState returns a State of a span. The nodes keep its history for wire.ProbeKeeps. Errors are *Error, or that of ctx.
 func (r *Router) FindState(ctx context.Context, span wire.Span, need Need) (State, error) {
-	c, err := r.choose(ctx, wire.Spans{span}, need|askLeader)
+	need.askLeader = true
+	c, err := r.choose(ctx, wire.Spans{span}, need)
 	return c.State, err
-}
-
-// StateAt is FindState for the version of a Shareable State. Both then have the same rows.
-func (r *Router) StateAt(ctx context.Context, span wire.Span, version uint64) (State, error) {
-	c, err := r.chooseAt(ctx, wire.Spans{span}, version)
-	return c.State, err
-}
-
-func (r *Router) chooseAt(ctx context.Context, spans wire.Spans, version uint64) (*choice, error) {
-	c, err := r.choose(ctx, spans, 0) // a node with a slow clock needs to know who can confirm the version
-	c.Version, c.Due, c.earlier, c.Missing, c.Silent = version, min(c.Due, dueOf(version)), wire.NoChange, 0, nil
-	return c, err
 }
 
 // choose finds a version that includes every write of some spans that was acknowledged before the call.
 func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choice, error) {
+	if version := need.Version; version != 0 {
+		c, err := r.choose(ctx, spans, Need{}) // a node with a slow clock needs to know who can confirm the version
+		c.Version, c.Due, c.earlier, c.Missing, c.Silent = version, min(c.Due, dueOf(version)), wire.NoChange, 0, nil
+		return c, err
+	}
 	c := r.newChoice(spans)
 	c.need = need
 	var err error
 	switch {
-	case need&Exact != 0 && len(spans) > 0:
+	case need.Exact && len(spans) > 0:
 		err = c.fromInstant(ctx)
-	case need&askLeader != 0 && !r.hasShards(ctx, spans, 2):
+	case need.askLeader && !r.hasShards(ctx, spans, 2):
 		err = c.fromLeader(ctx)
 	case c.suitsNodes(ctx):
 		if !c.fromNodes(ctx) {
@@ -117,14 +110,14 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 	if err != nil {
 		return c, err
 	}
-	if need&Confirmable != 0 {
+	if need.Confirmable {
 		c.findEarlier(ctx)
 	}
-	if need&Shareable != 0 {
+	if need.Shareable {
 		c.Version = withDue(c.Version, c.Due)
 	}
 	err = c.finish(ctx)
-	if need&Shareable != 0 {
+	if need.Shareable {
 		c.Due = min(c.Due, dueOf(c.Version))
 	}
 	return c, err
@@ -310,7 +303,7 @@ func (c *choice) fromLeader(ctx context.Context) error {
 
 // fromProbes takes the version from the leaders of the spans. With wholeNodes, it also includes what they have logged in other shards.
 func (c *choice) fromProbes(ctx context.Context, wholeNodes bool) (err error) {
-	probe := wire.ProbeOp(c.need&Shareable != 0) // such a version follows the clocks
+	probe := wire.ProbeOp(c.need.Shareable) // such a version follows the clocks
 	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, optionalWaitTimeout, func(resp *wire.Response) { c.takeProbe(resp, wholeNodes) })
 	if len(c.Silent) > 0 {
 		c.floor = 0

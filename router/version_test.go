@@ -77,7 +77,7 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s, began := c.cluster, time.Now()
 			s.world = newWorld(0, 1)
-			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), 0))(t)
+			p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Need{}))(t)
 			defer p.Close()
 			if took := time.Since(began); p.Version != c.version || s.asked.Load() != c.asked || s.probes.Load() != c.probes || took > c.most {
 				t.Errorf("%s: version %d from %d nodes and %d probes, after %s", name, p.Version, s.asked.Load(), s.probes.Load(), took)
@@ -108,7 +108,7 @@ func TestLateNodesCauseNoProbesOfManyShards(t *testing.T) {
 			splits[i] = i + 1
 		}
 		s := &farAway{timestamps{world: newWorld(0, splits...), nodes: 5}}
-		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], 0))(t)
+		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{}))(t)
 		if state.Version != 50 || s.probes.Load() != 0 {
 			t.Errorf("version %d after %d probes", state.Version, s.probes.Load())
 		}
@@ -141,7 +141,7 @@ func TestAPastReliesOnlyOnFloorsThatAllNodesHaveRaised(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &elected{wall: 100 * wire.TimestampSecond, ceiling: 104 * wire.TimestampSecond, floors: map[base.StoreID]uint64{}}
 		s.world, s.nodes = newWorld(0, 1), 4
-		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Confirmable))(t)
+		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Need{Confirmable: true}))(t)
 		defer p.Close()
 		for _, node := range s.Members() {
 			if p.earlier != s.ceiling || s.floors[node] < p.Version {
@@ -169,7 +169,7 @@ func (s *busy) Send(_ context.Context, to base.StoreID, _ *wire.Op, done func(wi
 func TestOnlyWritesThatWereVisibleBeforeTheVersionWasChosenCountAsEarlier(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &busy{timestamps{world: newWorld(0, 1), nodes: 3}, 100}
-		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Confirmable))(t)
+		p := testutil.Result(New(Config{Directory: s, Sender: s}).OpenPast(t.Context(), allKeys(), Need{Confirmable: true}))(t)
 		defer p.Close()
 		if p.earlier != 100 || p.Version != 106 {
 			t.Errorf("writes up to %d count as earlier than the version %d", p.earlier, p.Version)
@@ -198,7 +198,7 @@ func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
 	for floor, raises := range map[uint64]bool{0: true, due - 1: false} {
 		synctest.Test(t, func(t *testing.T) {
 			s := &timestamps{world: newWorld(0), nodes: 3, due: due, floor: floor}
-			testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Shareable))(t)
+			testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{Shareable: true}))(t)
 			if got := s.raised.Load(); (got > 0) != raises {
 				t.Errorf("with the floor %d, %d nodes have raised theirs", floor, got)
 			}
@@ -209,7 +209,7 @@ func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
 func TestAReaderThatMayNotProbeAsksAllNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &refusing{timestamps{world: newWorld(0, 1), nodes: 100}, wire.FlagDenied}
-		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], 0))(t)
+		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{}))(t)
 		if state.Version != 1000 || s.asked.Load() != 100 {
 			t.Errorf("version %d from %d nodes", state.Version, s.asked.Load())
 		}
@@ -219,7 +219,7 @@ func TestAReaderThatMayNotProbeAsksAllNodes(t *testing.T) {
 func TestAFailedChoiceNamesNoShardBoundary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &refusing{timestamps{world: newWorld(0, 1), nodes: 1000}, 0}
-		_, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], 0)
+		_, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{})
 		if e, ok := errors.AsType[*Error](err); !ok || string(e.Key) != string(base.UserStart()) {
 			t.Errorf("%v, want an error that names the start of the span", err)
 		}
@@ -244,7 +244,7 @@ func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &timestamps{world: newWorld(0, 1), nodes: 1000, silentShard: 3}
 		r := New(Config{Directory: s, Sender: s})
-		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), 0))(t)
+		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), Need{}))(t)
 		defer p.Close()
 		if spans := testutil.Result(r.Responding(t.Context(), allKeys()))(t); len(spans) != 1 || spans.Covers(wire.SpanOf(key(1))) {
 			t.Errorf("%q respond", spans)

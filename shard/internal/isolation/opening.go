@@ -23,7 +23,7 @@ func (s *Shard) Due() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for e := s.inFlight; e != nil; e = e.next {
-		due = e.limitDue(due)
+		due = min(due, e.wall-1) // 0 wraps around: an entry without a time starts no TTL
 	}
 	return due
 }
@@ -34,16 +34,9 @@ func (s *Store) Due() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, e := range s.mu.inFlight {
-		due = e.limitDue(due)
+		due = min(due, e.wall-1)
 	}
 	return due
-}
-
-func (e *Entry) limitDue(due uint64) uint64 {
-	if e.wall == 0 { // it has no time, so it starts no TTL
-		return due
-	}
-	return min(due, e.wall-1)
 }
 
 // Opening returns a version that includes every acknowledged write of a span, if Clear holds for that span. It is called between Enter and

@@ -36,7 +36,7 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 		if err != nil || first.Cutoff.Left == nil {
 			return resp, err
 		}
-		if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, 0); err != nil {
+		if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, router.Need{}); err != nil {
 			return nil, statusOf(err)
 		}
 	}

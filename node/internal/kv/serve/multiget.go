@@ -85,7 +85,7 @@ func (g *multiGet) run(ctx context.Context, state *router.State) (*pb.MultiGetRe
 	case err != nil, !g.mode.OneState():
 		return resp, err
 	case g.isPartial(resp), g.standby && g.parts > 1: // the version has to include the writes of the keys that are left
-		if *state, err = g.r.FindState(ctx, g.hull(), 0); err != nil {
+		if *state, err = g.r.FindState(ctx, g.hull(), router.Need{}); err != nil {
 			return nil, statusOf(err)
 		}
 	case g.parts > 1 && g.since.Version > g.until:

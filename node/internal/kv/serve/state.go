@@ -240,11 +240,7 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	if req.CallerRenews {
 		s.keeper = keptByCaller
 	}
-	if span := (wire.Span{Start: lo, End: hi}); req.Version != 0 {
-		s.State, err = m.Router.StateAt(ctx, span, req.Version)
-	} else {
-		s.State, err = m.Router.FindState(ctx, span, router.Shareable)
-	}
+	s.State, err = m.Router.FindState(ctx, wire.Span{Start: lo, End: hi}, router.Need{Shareable: true, Version: req.Version})
 	if err != nil {
 		return nil, statusOf(err)
 	}
