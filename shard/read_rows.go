@@ -24,10 +24,8 @@ const maxScanBytes = 4 << 20
 
 // Read appends the whole encoded response of a Get or Scan to buf. It reads what is applied here. For a linearizable
 // read, ReadIndex must have completed with OK before. After a response with wire.FlagLocked, AwaitLocks says when to
-// read again.
-func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, false) }
-
-func (s *Store) read(op *wire.Op, buf []byte, early bool) []byte {
+// read again. A page that has reached the limit of its work may have no rows, and names the key at which to continue.
+func (s *Store) Read(op *wire.Op, buf []byte) []byte {
 	if op.Past == wire.Timestamp {
 		return appendResponse(buf, op, 0, s.timestamp(op))
 	}
@@ -52,7 +50,7 @@ func (s *Store) read(op *wire.Op, buf []byte, early bool) []byte {
 		return appendResponse(buf, op, r.desc.Load().Epoch.Version, resp)
 	}
 	at, t := len(buf), r.beginRead()
-	buf = s.readRows(r, op, buf, early)
+	buf = s.readRows(r, op, buf)
 	r.endRead(t, op, buf[at:])
 	return buf
 }
@@ -85,7 +83,7 @@ func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, boo
 	}
 	at := len(buf)
 	t := r.beginRead()
-	out := s.readRows(r, op, buf, false)
+	out := s.readRows(r, op, buf)
 	if !r.stillHolds(l.term) || wire.IsLocked(out[at:]) {
 		return out[:at], false
 	}
@@ -140,10 +138,10 @@ type found struct {
 }
 
 // readRows appends the response to a valid Get or page.
-func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, early bool) []byte {
+func (s *Store) readRows(r *replica, op *wire.Op, buf []byte) []byte {
 	at, epoch := len(buf), r.desc.Load().Epoch.Version
 	f := found{out: append(buf, make([]byte, wire.ResponseHeaderSize)...), start: at + wire.ResponseHeaderSize}
-	if refusal, ok := s.find(r, op, epoch, early, &f); !ok {
+	if refusal, ok := s.find(r, op, epoch, &f); !ok {
 		return appendResponse(f.out[:at], op, r.desc.Load().Epoch.Version, refusal)
 	}
 	f.Req, f.Version = op.Req, epoch
@@ -153,7 +151,7 @@ func (s *Store) readRows(r *replica, op *wire.Op, buf []byte, early bool) []byte
 }
 
 // find takes a read through the gate, in the order that isolation.Gate explains. It fills f, or returns the refusal.
-func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found) (refusal wire.Response, ok bool) {
+func (s *Store) find(r *replica, op *wire.Op, epoch uint64, f *found) (refusal wire.Response, ok bool) {
 	if op.Past != wire.Present && op.Past != wire.PastRead && !s.trusts(op.At) {
 		return isolation.NeedsEntry(op.Began), false
 	}
@@ -179,7 +177,7 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, early bool, f *found
 		return textResponse(wire.Failed, "open view: "+err.Error()), false
 	} else {
 		gate.Opened()
-		s.readPage(op, it, early, f)
+		s.readPage(op, it, f)
 	}
 	if refusal, ok = r.checkView(op, epoch, f.err); !ok {
 		return refusal, false
@@ -331,7 +329,7 @@ func (s *Store) readHistory(op *wire.Op, version uint64, f *found) bool {
 		past.Past, op = wire.PastRead, &past
 	}
 	if op.Code == wire.OpScan {
-		s.readPage(op, rows, true, f)
+		s.readPage(op, rows, f)
 		return f.err == nil
 	}
 	var h engine.ValueHeader
@@ -372,11 +370,11 @@ type cursor interface {
 }
 
 // readPage reads the page of a scan into f, and closes the cursor.
-func (s *Store) readPage(op *wire.Op, it cursor, early bool, f *found) {
+func (s *Store) readPage(op *wire.Op, it cursor, f *found) {
 	rows, size := wire.SplitScanArg(op.Arg)
 	page := pageBounds{
 		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,
-		work: s.cfg.ScanWork, early: early, due: dueRows{clock: s.clock},
+		due: dueRows{clock: s.clock},
 	}
 	out, more, next, err := page.rowsOf(op, it, f.out)
 	f.out, f.newest, f.due = append(out, next...), page.newest, page.due
@@ -411,57 +409,42 @@ func (s *Store) pageBytes(asked uint32) int {
 	return cmp.Or(int(min(asked, maxScanBytes)), s.cfg.ScanBytes)
 }
 
-// ReadPage is Read for a caller that understands a page that ends early: one that has reached its work limit, perhaps without a row, and
-// names the key at which to go on.
-func (s *Store) ReadPage(op *wire.Op, buf []byte) []byte { return s.read(op, buf, true) }
-
-// rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work and the page
-// may end early, next is the key at which to go on.
+// rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work, next is the key at which to go on.
 func (p *pageBounds) rowsOf(op *wire.Op, it cursor, buf []byte) (out []byte, more bool, next []byte, err error) {
-	for used := 0; ; {
-		for ; it.Valid(); it.Next() {
-			if p.rows == 0 || len(p.due.steps) >= sweep.ExpireBytes {
-				return buf, true, nil, nil
-			}
-			h := it.Header()
-			if h.Expiry != 0 && p.due.add(op, it.Key(), h.Expiry) {
-				continue
-			}
-			row := wire.Row{Key: it.Key(), Version: h.Version}
-			if op.Flags&wire.FlagExpiry != 0 {
-				row.Expiry = h.Expiry
-			}
-			if !p.keysOnly {
-				row.Value = it.Value()
-			}
-			n := row.Size() // with its header, or a page of many short keys would outgrow a response
-			if (used > 0 || op.Capped) && used+n > p.size {
-				return buf, true, nil, nil
-			}
-			buf = row.Append(buf)
-			used += n
-			p.rows--
-			p.newest = max(p.newest, h.Version)
-		}
-		at, stopped := it.StoppedAt()
-		switch {
-		case !stopped:
-			return buf, false, nil, it.Err()
-		case p.early:
-			return buf, true, at, nil
-		case used > 0, p.due.steps != nil:
+	for used := 0; it.Valid(); it.Next() {
+		if p.rows == 0 || len(p.due.steps) >= sweep.ExpireBytes {
 			return buf, true, nil, nil
 		}
-		it.(*engine.Iter).Resume(p.work) // pages of the history always end early
+		h := it.Header()
+		if h.Expiry != 0 && p.due.add(op, it.Key(), h.Expiry) {
+			continue
+		}
+		row := wire.Row{Key: it.Key(), Version: h.Version}
+		if op.Flags&wire.FlagExpiry != 0 {
+			row.Expiry = h.Expiry
+		}
+		if !p.keysOnly {
+			row.Value = it.Value()
+		}
+		n := row.Size() // with its header, or a page of many short keys would outgrow a response
+		if (used > 0 || op.Capped) && used+n > p.size {
+			return buf, true, nil, nil
+		}
+		buf = row.Append(buf)
+		used += n
+		p.rows--
+		p.newest = max(p.newest, h.Version)
 	}
+	if at, stopped := it.StoppedAt(); stopped {
+		return buf, true, at, nil
+	}
+	return buf, false, nil, it.Err()
 }
 
 // pageBounds bound one page.
 type pageBounds struct {
 	rows, size int
 	keysOnly   bool
-	work       engine.Work
-	early      bool    // see ReadPage
 	due        dueRows // if it has any, the page is void
 	newest     uint64  // version of its rows
 }

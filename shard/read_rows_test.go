@@ -10,7 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// A page over deleted rows ends when its work is done: with the key to go on from after ReadPage, and with a row after Read.
+// A page over deleted rows ends when its work is done, with the key to go on from.
 func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 	c := newCluster(t, 1, func(cfg *Config) { cfg.ScanWork = engine.Work{Keys: 10} })
 	c.create(desc(7, "", "", 1))
@@ -22,23 +22,14 @@ func TestAPageOverDeletedRowsIsBoundedInItsWork(t *testing.T) {
 		c.write(n, op(wire.OpDelete, 7, fmt.Sprintf("q%02d", i), ""), done, 0)
 	}
 	c.settle()
-	scan := op(wire.OpScan, 7, "q", string(base.UserKey([]byte("r"))))
-	read := func(method func(*wire.Op, []byte) []byte) (resp wire.Response) {
-		t.Helper()
-		if _, err := wire.DecodeResponse(method(&scan, nil), &resp); err != nil {
-			t.Fatal(err)
-		}
-		return resp
-	}
+	scan := op(wire.OpScan, 7, "p", string(base.UserKey([]byte("r"))))
 	var row wire.Row
-	resp := read(n.store.Read)
-	if _, err := wire.DecodeRow(resp.Payload, &row); err != nil || string(row.Key[1:]) != "q50" || resp.Flags&wire.FlagNext != 0 {
-		t.Errorf("a whole page: %q, flags %d, %v", row.Key, resp.Flags, err)
-	}
-	scan.Key = base.UserKey([]byte("p"))
 	rows, empty := 0, 0
 	for more := true; more; {
-		resp = read(n.store.ReadPage)
+		var resp wire.Response
+		if _, err := wire.DecodeResponse(n.store.Read(&scan, nil), &resp); err != nil {
+			t.Fatal(err)
+		}
 		found, next := resp.Page()
 		if len(found) == 0 {
 			empty++
@@ -75,7 +66,7 @@ func TestACappedPageHasNoRowThatExceedsItsSize(t *testing.T) {
 		}
 		scan.TakeScanTag()
 		var resp wire.Response
-		_, err := wire.DecodeResponse(c.leader(7).store.ReadPage(&scan, nil), &resp)
+		_, err := wire.DecodeResponse(c.leader(7).store.Read(&scan, nil), &resp)
 		if err != nil || resp.Code != wire.OK || (len(resp.Payload) > 0) != wantsRow || (resp.Flags&wire.FlagMore != 0) == wantsRow {
 			t.Errorf("capped %t: %s with %d bytes and the flags %d, %v", capped, resp.Code, len(resp.Payload), resp.Flags, err)
 		}

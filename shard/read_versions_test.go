@@ -230,11 +230,11 @@ func TestAnOldPageWaitsForTheLocksOfAllItsKeys(t *testing.T) {
 		scan := op(wire.OpScan, lockedShard, "a", string(base.UserKey([]byte("z"))))
 		scan.Arg, scan.Past, scan.At = wire.ScanArg(1, 0), wire.ReadAt, at
 		store := c.leader(lockedShard).store
-		if page := store.ReadPage(&scan, nil); !wire.IsLocked(page) {
+		if page := store.Read(&scan, nil); !wire.IsLocked(page) {
 			t.Errorf("the page has passed a batch that may commit at its version: %q", page)
 		}
 		c.want(c.send(resolveAttempt(1, at)), wire.OK)
-		if page := store.ReadPage(&scan, nil); !bytes.Contains(page, []byte("batch")) {
+		if page := store.Read(&scan, nil); !bytes.Contains(page, []byte("batch")) {
 			t.Errorf("the page lacks the batch: %q", page)
 		}
 	})

@@ -106,7 +106,7 @@ func TestCountingAReadAllocatesNothing(t *testing.T) {
 		read()
 	}
 	counted := testing.AllocsPerRun(20*loadstats.SampleEvery, read)
-	bare := testing.AllocsPerRun(20*loadstats.SampleEvery, func() { buf = s.readRows(r, &get, buf[:0], false) })
+	bare := testing.AllocsPerRun(20*loadstats.SampleEvery, func() { buf = s.readRows(r, &get, buf[:0]) })
 	if counted > bare {
 		t.Errorf("%f allocations per read, %f without counting", counted, bare)
 	}

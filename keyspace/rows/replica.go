@@ -89,7 +89,7 @@ func (r *Replica) Get(keys ...[]byte) ([]wire.Row, error) {
 func (r *Replica) Scan(ctx context.Context, span wire.Span, o router.ScanOptions) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		for rest, left := span, o.Limit; bytes.Compare(rest.Start, rest.End) < 0; {
-			page, more, err := r.readPage(ctx, rest, left, o.Reverse)
+			page, last, err := r.readPage(ctx, rest, left, o.Reverse)
 			if err != nil {
 				yield(wire.Row{}, err)
 				return
@@ -99,11 +99,11 @@ func (r *Replica) Scan(ctx context.Context, span wire.Span, o router.ScanOptions
 					return
 				}
 			}
-			if !more || len(page) == left {
+			if last == nil || left > 0 && len(page) == left {
 				return
 			}
 			left = max(left-len(page), 0)
-			if last := page[len(page)-1].Key; o.Reverse {
+			if o.Reverse {
 				rest.End = last
 			} else {
 				rest.Start = wire.SpanOf(last).End
@@ -115,9 +115,9 @@ func (r *Replica) Scan(ctx context.Context, span wire.Span, o router.ScanOptions
 // pageBytes bounds a page of a scan, unless the queue of scans asks for a smaller one.
 const pageBytes = 256 << 10
 
-// readPage reads the first rows of a span. A limit of 0 means as many as fit. If there may be more rows, the page is not empty. The
+// readPage reads the first rows of a span. A limit of 0 means as many as fit. If there may be more rows, they follow the key last. The
 // page of a client waits for its turn, as it would if it came through the router.
-func (r *Replica) readPage(ctx context.Context, span wire.Span, limit int, reverse bool) (page []wire.Row, more bool, err error) {
+func (r *Replica) readPage(ctx context.Context, span wire.Span, limit int, reverse bool) (page []wire.Row, last []byte, err error) {
 	op, from := wire.Op{Code: wire.OpScan, Key: span.Start, Value: span.End}, span.Start
 	if reverse {
 		op.Flags, from = wire.FlagReverse, span.End
@@ -129,29 +129,27 @@ func (r *Replica) readPage(ctx context.Context, span wire.Span, limit int, rever
 		var resp wire.Response
 		resp, err = r.do(op, buf)
 		resp.Payload = bytes.Clone(resp.Payload)
-		for encoded := resp.Payload; err == nil && len(encoded) > 0; {
+		var encoded []byte
+		for encoded, last = resp.Page(); err == nil && len(encoded) > 0; {
 			var row wire.Row
 			encoded, err = wire.DecodeRow(encoded, &row)
 			page = append(page, row)
 		}
-		result := scanqueue.Result{Rows: len(page), Bytes: len(resp.Payload)}
-		more = resp.Flags&wire.FlagMore != 0
-		switch {
-		case err != nil || more && len(page) == 0:
+		if err != nil {
 			err = ErrNotLocal
-		case more:
-			result.Next = page[len(page)-1].Key
+		} else if last == nil && resp.Flags&wire.FlagMore != 0 {
+			last = page[len(page)-1].Key
 		}
-		return result
+		return scanqueue.Result{Rows: len(page), Bytes: len(resp.Payload), Next: last}
 	}
 	owner, low := router.ScanOwner(ctx)
 	if owner == 0 {
 		read(0)
-		return page, more, err
+		return page, last, err
 	}
 	turn := scanqueue.Page{Caller: scanqueue.Caller{Owner: owner, Low: low}, From: from, Limit: limit, Recoded: true, Read: read}
 	if ended := r.Scans.Do(ctx, turn); ended != nil {
-		return nil, false, ended
+		return nil, nil, ended
 	}
-	return page, more, err
+	return page, last, err
 }

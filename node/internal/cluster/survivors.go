@@ -50,7 +50,7 @@ type appliedMeta struct {
 }
 
 // Scan returns one page, which may have fewer rows than limit.
-func (m appliedMeta) Scan(_ context.Context, lo, hi []byte, limit int, reverse bool) ([]placement.Row, error) {
+func (m appliedMeta) Scan(ctx context.Context, lo, hi []byte, limit int, reverse bool) ([]placement.Row, error) {
 	d, ok := m.store.Descriptor(base.MetaShard)
 	if !ok || d == nil {
 		return nil, errors.New("this node has no replica of the meta shard")
@@ -66,8 +66,15 @@ func (m appliedMeta) Scan(_ context.Context, lo, hi []byte, limit int, reverse b
 	if resp.Code != wire.OK {
 		return nil, fmt.Errorf("read the local replica of the meta shard: %s", resp.Code)
 	}
+	page, last := resp.Page()
+	if len(page) == 0 && last != nil { // it has found only deleted rows so far
+		if reverse {
+			return m.Scan(ctx, lo, last, limit, reverse)
+		}
+		return m.Scan(ctx, wire.SpanOf(last).End, hi, limit, reverse)
+	}
 	var rows []placement.Row
-	for page, _ := resp.Page(); len(page) > 0; {
+	for len(page) > 0 {
 		var row wire.Row
 		rest, err := wire.DecodeRow(page, &row)
 		if err != nil {

@@ -80,7 +80,7 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	default:
 		room += int(min(size, maxPageBuffer))
 	}
-	buf := store.ReadPage(&op, rpc.GetBuffer(room))
+	buf := store.Read(&op, rpc.GetBuffer(room))
 
 	var resp wire.Response
 	_, _ = wire.DecodeResponse(buf, &resp) // encoded here
