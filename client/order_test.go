@@ -6,17 +6,20 @@ import (
 	"iter"
 	"net"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // A reader has had its first response when it returns. rest returns the keys of its state that the first response has not had.
@@ -162,6 +165,78 @@ func TestTheWritesOfOneClientGetRisingVersions(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 	})
+}
+
+// A writerAfter has seen a version. It can put lowKey, and get highKey, which must exist.
+type writerAfter func(*testing.T, *clienttest.Cluster, wire.Seen) (put func() (uint64, error), get func() error)
+
+func goClientAfter(t *testing.T, c *clienttest.Cluster, seen wire.Seen) (put func() (uint64, error), get func() error) {
+	db := c.Client(t, client.WithTimeout(3*time.Second))
+	db.Observe(seen)
+	put = func() (uint64, error) {
+		version, err := db.All().Put(t.Context(), lowKey(), nil)
+		if err != nil && !errors.Is(err, client.ErrUnavailable) {
+			t.Errorf("the failure is not definite: %v", err)
+		}
+		return version, err
+	}
+	return put, func() error {
+		_, err := db.All().Get(t.Context(), highKey())
+		return err
+	}
+}
+
+func callStreamAfter(t *testing.T, c *clienttest.Cluster, seen wire.Seen) (put func() (uint64, error), get func() error) {
+	s := succeeds(pb.NewCallServiceClient(dialNode(t, c)).Calls(t.Context()))(t)
+	testutil.Must(t, s.Send(&pb.CallsRequest{Seen: &pb.Seen{Version: seen.Version, Issuer: seen.Issuer}}))
+	var id uint64
+	call := func(method pb.Call_Method, req, resp proto.Message) error {
+		id++
+		testutil.Must(t, s.Send(&pb.CallsRequest{Calls: []*pb.Call{{Id: id, Method: method, Request: succeeds(proto.Marshal(req))(t)}}}))
+		var results []*pb.CallResult
+		for len(results) == 0 {
+			results = succeeds(s.Recv())(t).Results
+		}
+		if results[0].Code != 0 {
+			return errors.New(results[0].Message)
+		}
+		return proto.Unmarshal(results[0].Response, resp)
+	}
+	put = func() (uint64, error) {
+		var resp pb.PutResponse
+		err := call(pb.Call_METHOD_PUT, &pb.PutRequest{Key: lowKey()}, &resp)
+		return resp.Version, err
+	}
+	return put, func() error { return call(pb.Call_METHOD_GET, &pb.GetRequest{Key: highKey()}, new(pb.GetResponse)) }
+}
+
+// The client has seen a version that is far ahead of the clocks, and its issuer n3 is down.
+func TestAWriteFollowsAVersionThatIsFarAheadOrFails(t *testing.T) {
+	for name, open := range map[string]writerAfter{"Go": goClientAfter, "a stream of calls": callStreamAfter} {
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t)
+			c.TransferLeader(t, lowKey(), c.Nodes()[0])
+			other, issuer := c.Client(t).All(), c.Nodes()[2]
+			succeeds(other.Put(t.Context(), highKey(), nil))(t)
+			issuer.Stop(t)
+			ahead := time.Now().Add(15 * time.Second)
+			seen := wire.Seen{Version: wire.TimestampAt(ahead), Issuer: uint32(issuer.ID())}
+			put, get := open(t, c, seen)
+
+			if version, err := put(); err == nil || !strings.Contains(err.Error(), "confirm") {
+				t.Errorf("%s: a put after %d, which no node confirms, has the version %d and the error %v", name, seen.Version, version, err)
+			}
+			if _, err := other.Get(t.Context(), lowKey()); !errors.Is(err, client.ErrNotFound) {
+				t.Errorf("%s: a get after the refused put: %v", name, err)
+			}
+			testutil.Must(t, get())
+
+			time.Sleep(time.Until(ahead) - 2*time.Second) // the nodes now trust the version
+			if version := succeeds(put())(t); version <= seen.Version {
+				t.Errorf("%s: a put after %d has the version %d", name, seen.Version, version)
+			}
+		})
+	}
 }
 
 // beginWithout begins a transaction while its client cannot reach a node. That node keeps its floor, and so may write into the

@@ -49,7 +49,7 @@ func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done 
 		resp.Payload = wire.NodeTime{Trusted: op.At}.Encode()
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
-		resp.Payload = wire.NodeTime{Logged: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
+		resp.Payload = wire.NodeTime{Logged: 10 * uint64(to), Trusted: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
 	case op.Past == wire.PastProbe:
 		s.probes.Add(1)
 		resp.Payload = wire.Probe{Settled: 1000, High: 1000, Logged: 1, Due: s.due, Floor: s.floor}.Encode()
@@ -86,6 +86,33 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 				t.Errorf("%s: %d nodes have raised their floors", name, s.raised.Load())
 			}
 			testutil.Result(p.Get(t.Context(), [][]byte{key(0), key(1)}))(t)
+		})
+	}
+}
+
+func TestAnyNodeCanConfirmAClientsVersion(t *testing.T) {
+	for name, c := range map[string]struct {
+		cluster    *timestamps
+		seen, want wire.Seen // want is zero for an error
+		asked      int64
+	}{
+		"the issuer confirms":      {&timestamps{}, wire.Seen{Version: 15, Issuer: 2}, wire.Seen{Version: 15, Issuer: 2}, 1},
+		"the issuer has forgotten": {&timestamps{}, wire.Seen{Version: 25, Issuer: 1}, wire.Seen{Version: 25, Issuer: 3}, 4},
+		"the issuer is silent":     {&timestamps{silent: []base.StoreID{2}}, wire.Seen{Version: 25, Issuer: 2}, wire.Seen{Version: 25, Issuer: 3}, 2},
+		"the version is made up":   {&timestamps{}, wire.Seen{Version: 99, Issuer: 7}, wire.Seen{Version: 30, Issuer: 3}, 3},
+		"a silent node may know":   {&timestamps{silent: []base.StoreID{3}}, wire.Seen{Version: 25, Issuer: 3}, wire.Seen{}, 2},
+		"an unknown node may know": {&timestamps{lastPeer: 4}, wire.Seen{Version: 35, Issuer: 4}, wire.Seen{}, 3},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := c.cluster
+			s.world, s.nodes = newWorld(0), 3
+			got, err := New(Config{Directory: s, Sender: s}).Verify(t.Context(), c.seen)
+			if err != nil {
+				got = wire.Seen{}
+			}
+			if got != c.want || s.asked.Load() != c.asked {
+				t.Errorf("%s: %v after %d responses: %v", name, got, s.asked.Load(), err)
+			}
 		})
 	}
 }

@@ -152,7 +152,7 @@ func (s *Store) readRows(r *replica, op *wire.Op, buf []byte) []byte {
 
 // find takes a read through the gate, in the order that isolation.Gate explains. It fills f, or returns the refusal.
 func (s *Store) find(r *replica, op *wire.Op, epoch uint64, f *found) (refusal wire.Response, ok bool) {
-	if op.Past != wire.Present && op.Past != wire.PastRead && !s.trusts(op.At) {
+	if op.Past != wire.Present && op.Past != wire.PastRead && !s.Trusts(op.At) {
 		return isolation.NeedsEntry(op.Began), false
 	}
 	var timestamps wire.Timestamps

@@ -25,7 +25,8 @@ func (s *Store) trusted() uint64 {
 	return max(s.locks.shared.Now(), s.recordedCeiling(), highestCeiling) + wire.ReadSlack
 }
 
-func (s *Store) trusts(version uint64) bool {
+// Trusts reports whether the store knows that a client has not made a version up.
+func (s *Store) Trusts(version uint64) bool {
 	return version <= s.locks.shared.Logged() || version <= s.trusted()
 }
 
@@ -40,7 +41,8 @@ func (s *Store) timestamp(op *wire.Op) wire.Response {
 	if renewal, renews := wire.RenewalOf(op); renews {
 		t.Logged = shared.Logged()
 		if renewal.Version <= t.Trusted {
-			s.renew(renewal)
+			s.feeds.log.Renew(renewal)
+			shared.RaiseFloor(renewal.Version)
 		} else if op.Issuer != 0 {
 			return isolation.NeedsEntry(op.Began) // awaitExpiry asks the issuer
 		}
@@ -56,12 +58,6 @@ func (s *Store) timestamp(op *wire.Op) wire.Response {
 	t.Visible = shared.Visible(max(max(t.Wall, 1)-1, min(shared.Floor(), t.Ceiling)))
 	resp.Payload = t.Encode()
 	return resp
-}
-
-// renew keeps the history of a version that the store trusts.
-func (s *Store) renew(renewal wire.Renewal) {
-	s.feeds.log.Renew(renewal)
-	s.locks.shared.RaiseFloor(renewal.Version)
 }
 
 // probe answers a wire.PastProbe.
@@ -84,24 +80,9 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Response {
 // RaiseFloor gives all later writes of the store higher versions than one that a node has given out (T25).
 func (s *Store) RaiseFloor(version uint64) { s.locks.shared.RaiseFloor(version) }
 
-// Trust returns the part of a client's version that the client cannot have made up. That is all of it, unless it is far ahead of the
-// store's clock and its issuer does not confirm it. Trust blocks only while it asks the issuer.
-func (s *Store) Trust(seen wire.Seen) wire.Seen {
-	if s.trusts(seen.Version) {
-		return seen
-	}
-	responded := make(chan struct{})
-	s.confirmVersion(seen, func(wire.Response) { close(responded) })
-	select {
-	case <-responded:
-	case <-time.After(s.cfg.IndexTimeout):
-	}
-	return wire.Seen{Version: min(seen.Version, s.trusted()), Issuer: uint32(s.cfg.Store)}
-}
-
 // confirmVersion asks the node that a version comes from, and calls done with OK if the store trusts the version now.
-func (s *Store) confirmVersion(seen wire.Seen, done waiterFunc) {
-	version, issuer := seen.Version, base.StoreID(seen.Issuer)
+func (s *Store) confirmVersion(op *wire.Op, done waiterFunc) {
+	version, issuer := op.At, base.StoreID(op.Issuer)
 	future := textResponse(wire.Invalid, fmt.Sprintf("version %d lies in the future: read at a version that a transaction has returned", version))
 	asker, ok := s.cfg.Indexes.(TimestampAsker)
 	if !ok || issuer == 0 || issuer == s.cfg.Store {

@@ -122,8 +122,8 @@ func (s *Store) awaitExpiry(op *wire.Op, due *wire.Response, req ReadRequest) {
 	}
 	r := s.replicas.serving(op.Shard)
 	switch {
-	case len(due.Payload) == 0 && !s.trusts(op.At):
-		s.confirmVersion(wire.Seen{Version: op.At, Issuer: op.Issuer}, done)
+	case len(due.Payload) == 0 && !s.Trusts(op.At):
+		s.confirmVersion(op, done)
 	case op.Past == wire.Timestamp: // the store has come to trust its version
 		done(wire.Response{})
 	case r == nil:

@@ -29,7 +29,7 @@ type Intent struct {
 // could return a later key before it.
 func (s *Store) Intend(op *wire.Op) *Intent {
 	r := s.replicas.serving(op.Shard)
-	if r == nil || !r.serves(op, op.Version) || !s.trusts(op.At) || wire.Placeholders(op.Value) != nil {
+	if r == nil || !r.serves(op, op.Version) || !s.Trusts(op.At) || wire.Placeholders(op.Value) != nil {
 		return nil
 	}
 	in := &Intent{store: s, pauses: s.workerOf(r.shard).holds.ended.Load(), response: make(chan wire.Response, 1)}

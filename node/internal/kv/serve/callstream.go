@@ -58,6 +58,7 @@ type callStream struct {
 	running sync.WaitGroup
 	backlog atomic.Int64 // bytes of finished calls that nothing else counts
 	caller  atomic.Pointer[callContexts]
+	seen    atomic.Pointer[pb.Seen] // the last that the client has sent, or nil
 
 	mu struct {
 		sync.Mutex
@@ -89,6 +90,16 @@ type callStreamKey struct{}
 func isBacklogged(ctx context.Context) bool {
 	st, ok := ctx.Value(callStreamKey{}).(*callStream)
 	return ok && st.backlog.Load() > responseFrame
+}
+
+// observeCaller is Member.observe for a write that may belong to a stream.
+func observeCaller(ctx context.Context) error {
+	st, ok := ctx.Value(callStreamKey{}).(*callStream)
+	if !ok {
+		return nil
+	}
+	seen := st.seen.Load()
+	return st.m.observe(ctx, wire.Seen{Version: seen.GetVersion(), Issuer: seen.GetIssuer()}, rpc.ClassClient)
 }
 
 func newCallStream(ctx context.Context, c *CallService, m *Member, s pb.CallService_CallsServer) *callStream {
@@ -149,8 +160,8 @@ func (st *callStream) takeRequest(req *pb.CallsRequest) error {
 	case n > 0:
 		st.authorize([]string{req.Authorization})
 	}
-	if seen := req.Seen; seen != nil && st.cfg.Callers.MayCall(st.caller.Load().normal) {
-		st.m.observe(wire.Seen{Version: seen.Version, Issuer: seen.Issuer}, rpc.ClassClient)
+	if req.Seen != nil {
+		st.seen.Store(req.Seen)
 	}
 	st.cancelAll(req.Cancel) // the new calls may need their room
 	refused, err := st.beginAll(req, arrived)

@@ -29,7 +29,8 @@ type inbound struct {
 	low               bool      // all writes and scans of the stream have low priority
 	owner             uint32    // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
 	name              string    // of the client; empty on a node's stream
-	seen              wire.Seen // of the frame, or zero
+	seen              wire.Seen // the last of the stream, or zero
+	unordered         error     // why the writes of the frame cannot follow that
 	gets              bool      // the frame has a get to which long scans yield
 }
 
@@ -50,7 +51,7 @@ const maxRetained = 4096
 // parse decodes a frame into in.ops. It marks an invalid operation as refused and goes on with the next. An error means
 // that the rest of the frame cannot be decoded, which ends the stream.
 func (in *inbound) parse(frame []byte, class rpc.Class) error {
-	in.ops, in.gets, in.seen = in.ops[:0], false, wire.Seen{}
+	in.ops, in.gets = in.ops[:0], false
 	for len(frame) > 0 {
 		var p parsed
 		raw, rest, err := wire.DecodeOp(frame, &p.op)
@@ -104,7 +105,7 @@ func (in *inbound) release() {
 	in.tooMany.end()
 	in.tooLarge.end()
 	if cap(in.ops) > maxRetained {
-		*in = inbound{low: in.low, owner: in.owner, name: in.name}
+		*in = inbound{low: in.low, owner: in.owner, name: in.name, seen: in.seen}
 	}
 }
 

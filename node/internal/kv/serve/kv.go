@@ -207,6 +207,9 @@ func (k *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 		}
 		return &pb.DeleteRangeResponse{Shards: uint32(wire.ParticipantsOf(resp.Payload))}, nil
 	}
+	if err := observeCaller(ctx); err != nil {
+		return nil, statusOf(err)
+	}
 	shards, err := m.Router.DeleteRange(ctx, lo, hi)
 	if err != nil {
 		return nil, partlyDone(shards, err)

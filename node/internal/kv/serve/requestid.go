@@ -34,30 +34,32 @@ func checkRequestID(id string) error {
 
 // run runs an operation with the request id of its call, which may be empty. A failed condition is a response, not an error.
 func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (wire.Response, error) {
-	if id == "" {
-		resp, err := m.Router.Do(ctx, op)
-		if err != nil {
-			return resp, statusOf(err)
+	failure := statusOf
+	if id != "" {
+		if err := checkRequestID(id); err != nil {
+			return wire.Response{}, err
 		}
-		return resp, nil
+		if op.Code == wire.OpBatch {
+			op.Key = wire.LowestKey(op.Value)
+		}
+		if err := op.Validate(); err != nil { // no attempt can have passed this check, unlike those of the router
+			return wire.Response{}, invalid("%v", err)
+		}
+		principal, _ := ctx.Value(principalKey{}).(string)
+		op.Session = hashRequest(principal, id, &op).Session()
+		op.Flags |= wire.FlagSession
+		failure = unsettled
 	}
-	if err := checkRequestID(id); err != nil {
-		return wire.Response{}, err
+	if op.Code.IsWrite() {
+		if err := observeCaller(ctx); err != nil {
+			return wire.Response{}, failure(err)
+		}
 	}
-	if op.Code == wire.OpBatch {
-		op.Key = wire.LowestKey(op.Value)
-	}
-	if err := op.Validate(); err != nil { // no attempt can have passed this check, unlike those of the router
-		return wire.Response{}, invalid("%v", err)
-	}
-	principal, _ := ctx.Value(principalKey{}).(string)
-	op.Session = hashRequest(principal, id, &op).Session()
-	op.Flags |= wire.FlagSession
 	resp, err := m.Router.Do(ctx, op)
 	if err != nil {
-		return resp, unsettled(err)
+		return resp, failure(err)
 	}
-	if resp.Flags&wire.FlagRecorded != 0 {
+	if id != "" && resp.Flags&wire.FlagRecorded != 0 {
 		k.s.metrics.repeats.Inc()
 	}
 	return resp, nil

@@ -98,16 +98,17 @@ type Member struct {
 }
 
 // observe gives the later writes that enter this node higher versions than their sender has seen (T25). The node's router passes the
-// version on to the other shards of a batch. It may block while it asks another node whether a client's version is real.
-func (m *Member) observe(seen wire.Seen, from rpc.Class) {
-	if seen.Version == 0 {
-		return
+// version on to the other shards of a batch. observe may block while it asks other nodes whether a client's version is real. After an
+// error, the sender's writes must be refused.
+func (m *Member) observe(ctx context.Context, seen wire.Seen, from rpc.Class) (err error) {
+	if from == rpc.ClassClient && !m.Store.Trusts(seen.Version) {
+		seen, err = m.Router.Verify(ctx, seen)
 	}
-	if from == rpc.ClassClient {
-		seen = m.Store.Trust(seen)
+	if err == nil {
+		m.Store.RaiseFloor(seen.Version)
+		m.Router.Observe(seen)
 	}
-	m.Store.RaiseFloor(seen.Version)
-	m.Router.Observe(seen)
+	return err
 }
 
 // Coordinator runs batches over several shards.

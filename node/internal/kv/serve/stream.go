@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -170,7 +171,9 @@ func (st *opStream) read() error {
 		if st.spans != nil {
 			st.spans.arrive(&in)
 		}
-		st.m.observe(in.seen, st.class)
+		if slices.ContainsFunc(in.ops, func(p parsed) bool { return p.op.Code.IsWrite() }) {
+			in.unordered = st.m.observe(st.s.Context(), in.seen, st.class)
+		}
 		st.deny(&in)
 		st.charge(&in)
 		if in.gets {
@@ -294,6 +297,8 @@ func (st *opStream) refuseLocked(in *inbound, p *parsed, draining bool, room int
 		st.directLocked("misdirected", wire.Response{Code: wire.Unavailable, Req: req, Payload: []byte(st.m.wrongIndexTarget(&p.op))})
 	case draining:
 		st.directLocked("stopping", wire.Response{Code: wire.Unavailable, Req: req, Payload: []byte("the node is stopping")})
+	case in.unordered != nil && p.op.Code.IsWrite():
+		st.directLocked("unordered", wire.Response{Code: wire.Unavailable, Req: req, Payload: []byte(in.unordered.Error())})
 	case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
 		return false
 	case st.fullLocked(p):

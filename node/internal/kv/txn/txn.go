@@ -116,12 +116,7 @@ func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Respo
 	if !closed {
 		c.running.Go(func() {
 			ctxutil.GrowStack()
-			b.run(timeout, c.afterRaising(op.Value, timeout, func(resp wire.Response) {
-				if resp.Code == wire.OK { // the client takes this node for one that can confirm the version (T25)
-					c.cfg.Store.RaiseFloor(resp.Arg)
-				}
-				done(resp)
-			}))
+			b.run(timeout, c.afterRaising(op.Value, timeout, done))
 		})
 	}
 	c.mu.Unlock()
