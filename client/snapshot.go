@@ -242,7 +242,8 @@ func (s *Snapshot) scan(ctx context.Context, span wire.Span, o router.ScanOption
 			if r.ExpiresUnixMs != 0 {
 				row.Expires = time.UnixMilli(r.ExpiresUnixMs)
 			}
-			if rows++; !yield(row) || rows == o.Limit {
+			rows++
+			if !yield(row) || rows == o.Limit {
 				return nil
 			}
 		}

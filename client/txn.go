@@ -326,7 +326,8 @@ func (tx *Txn) scan(r *Range, opts []ScanOption, stored func(wire.Span, router.S
 			}
 			// The page's own keys become the bounds of what the transaction has read.
 			own := Row{Key: bytes.Clone(row.Key[1:]), Value: row.Value, Version: row.Version, Expires: expiresAt(row.Expiry)}
-			if rows++; !yield(own, nil) || rows == o.Limit {
+			rows++
+			if !yield(own, nil) || rows == o.Limit {
 				return
 			}
 		}
