@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Reads on a standby.
+// Reads on a standby (T27).
 //
 // A standby goes from one restore point to the next in a step, which writes many shards independently. A version that lies among those
 // writes has only a part of the source's transactions. So the replay encloses each step in two writes of one row of the meta shard:

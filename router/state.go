@@ -18,8 +18,8 @@ type State struct {
 	Span wire.Span
 	// Version includes every write of the span that was acknowledged before the State was chosen. It is 0 until then.
 	Version uint64
-	// Due is a time before the State was chosen. Rows that have expired by then count as absent. A leader removes such a row before it
-	// responds, so no later reader finds it again (E1).
+	// Due is a time before the State was chosen. Rows that have expired by then count as absent (T26). A leader removes such a row
+	// before it responds, so no later reader finds it again (E1).
 	Due uint64
 	// Issuer can confirm the version to a node whose clock is far behind.
 	Issuer uint32

@@ -11,9 +11,10 @@ import (
 type choice struct {
 	promise
 	*client
-	floor   int // all later writes of the keys get higher versions
-	visible int // the lowest that the nodes have reported, if all have responded
-	due     int // the lowest clock
+	floor   int     // all later writes of the keys get higher versions
+	visible int     // the lowest that the nodes have reported, if all have responded
+	due     int     // the lowest clock
+	clocks  []*node // whose clocks those are
 
 	shareable bool // the version follows the clocks
 }
@@ -83,6 +84,11 @@ func (c *choice) fromNodes() bool {
 	}
 	c.w.seen["version from the nodes"]++
 	c.take(t)
+	for i := range c.w.nodes {
+		if _, responded := c.nodes[&c.w.nodes[i]]; responded {
+			c.clocks = append(c.clocks, &c.w.nodes[i])
+		}
+	}
 	return true
 }
 
@@ -105,6 +111,7 @@ func (c *choice) fromProbes(wholeNodes bool) bool {
 			timestamp = max(timestamp, l.node.timestamp)
 		}
 		c.version, c.floor, c.due = max(c.version, timestamp), min(c.floor, floor), min(c.due, l.node.clock(w))
+		c.clocks = append(c.clocks, l.node)
 		rest &^= piece
 	}
 	w.seen["version from probes"]++

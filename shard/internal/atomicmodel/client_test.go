@@ -149,6 +149,20 @@ func (c *client) write(reads []read, writes steps) status {
 	return res.status
 }
 
+// commitAtLeader stands for a node's own write of one key, which gets a version above floor. It carries no version of earlier writes.
+func (c *client) commitAtLeader(floor int, ss ...step) (res result) {
+	w, key := c.w, ss[0].keys.first()
+	for !res.decided() {
+		l, o := w.shardOf(key).leader, op{code: opBatch, key: key, steps: ss, write: &write{id: w.newID(), steps: ss}}
+		l.floor, res = max(l.floor, floor), result{}
+		l.propose(&request{op: o, epoch: l.state().epoch, reply: func(r response) { res = r.result }})
+		for res.status == "" {
+			c.sleep(w.upTo(4))
+		}
+	}
+	return res
+}
+
 // send sends copies of a write until one has a result. The route of the moment makes each a Batch or a Transact.
 func (c *client) send(o op) result {
 	w := c.w

@@ -85,6 +85,10 @@ func (l *leader) serves(r *request) bool {
 
 func (l *leader) receive(r *request) {
 	w := l.w
+	if !l.node.verify(w, r) {
+		r.reply(responseOf(refused))
+		return
+	}
 	l.node.observe(w, r.after)
 	switch {
 	case r.code == opSurvey:

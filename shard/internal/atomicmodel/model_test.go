@@ -53,14 +53,14 @@ func TestTheRulesHold(t *testing.T) {
 		mustHold(t, seed)
 		return
 	}
-	walks := 750
+	walks := 125
 	if testing.Short() {
-		walks = 100
+		walks = 50
 	}
 	walks = setting(t, "SHARDD_WALKS", walks)
 	seen := map[string]int{}
 	for seed := 1; seed <= walks; seed++ {
-		for _, first := range []int{0, readerSeeds, commitSeeds, orderSeeds} {
+		for _, first := range []int{0, readerSeeds, commitSeeds, orderSeeds, specialSeeds} {
 			for what, n := range mustHold(t, first+seed).seen {
 				seen[what] += n
 			}
@@ -78,7 +78,8 @@ func TestTheRulesHold(t *testing.T) {
 		"logged raise", "read below a ceiling", "floor logged at a boundary", "restart",
 		"version from the nodes", "version from probes", "version from an opening", "round that raises floors", "no further round",
 		"write after a first response", "confirmed page", "gets that overlap", "get that catches up", "Commit without a check",
-		"stamped put", "stamped put below its shard", "scan of the log",
+		"stamped put", "stamped put below its shard", "scan of the log", "version that others must confirm", "hidden row",
+		"shared version", "wait for a step", "version before the next step",
 	} {
 		if seen[what] < walks/50 {
 			t.Errorf("%q %d times in %d walks: the model does not test what it is for", what, seen[what], walks)

@@ -22,6 +22,8 @@ type oracle struct {
 	clients         [maxClients]int // the highest version that each was told
 	logAcknowledged int             // the last stamped key that a writer was told
 	logRead         int             // the last one that a reader has seen
+
+	expiredAt map[row]int // when a reader first saw it expire
 }
 
 // write is what the oracle knows of one call of a client, with all its copies.

@@ -45,6 +45,42 @@ func (p *profile) forOrder(seed int) {
 	p.storeFloors = true
 }
 
+// forDistrust makes the profile of a walk in which nodes check the versions of clients.
+func (p *profile) forDistrust() {
+	*p = profile{
+		keys: 3, clients: maxClients, queueLimit: 100, skew: sessionAhead, jump: 20, slowLog: 30, election: p.election, distrust: true,
+		habits: []habit{(*client).put, (*client).putTwo},
+	}
+}
+
+// trusted returns the highest version that the node knows not to be made up.
+func (n *node) trusted(w *world) int {
+	return max(n.timestamp, n.floor, n.ceiling, n.clock(w)+ceilingLead)
+}
+
+// verify lowers the version that has come with a client's request to what the nodes confirm. It returns false if they cannot tell.
+func (n *node) verify(w *world, r *request) bool {
+	confirmed, allRespond := n.trusted(w), true
+	if !w.profile.distrust || !r.fromClient || r.after <= confirmed {
+		return true
+	}
+	w.seen["version that others must confirm"]++
+	for i := range w.nodes {
+		switch other := &w.nodes[i]; {
+		case other == n:
+		case w.fault(50):
+			allRespond = false
+		default:
+			confirmed = max(confirmed, other.trusted(w))
+		}
+	}
+	if confirmed < r.after && !allRespond && w.has(t25Refuse) {
+		return false
+	}
+	r.after = min(r.after, confirmed)
+	return true
+}
+
 // observe takes the version that has come with a request.
 func (n *node) observe(w *world, version int) {
 	if w.has(t25Floor) {

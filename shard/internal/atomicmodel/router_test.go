@@ -19,6 +19,8 @@ type node struct {
 	floor       int // in memory: all shards that it leads give later writes higher versions
 	seen        int // the highest version that its router has got or was given
 	incarnation int // the number of its restarts
+
+	isClient bool
 }
 
 type route struct {
@@ -145,11 +147,12 @@ func responseOf(s status) response { return response{result: result{status: s}} 
 // request is an operation that was sent once.
 type request struct {
 	op
-	epoch   int
-	after   int // a version that the write must exceed
-	reply   func(response)
-	awaited bool // by its sender
-	granted bool // by the lock queue
+	epoch      int
+	after      int // a version that the write must exceed
+	fromClient bool
+	reply      func(response)
+	awaited    bool // by its sender
+	granted    bool // by the lock queue
 }
 
 // carry delivers a message at most once.
@@ -171,7 +174,7 @@ func (p *process) exchange(ops ...op) []response {
 		if o.to != nil {
 			rt.leader = o.to
 		}
-		r := &request{op: o, epoch: rt.epoch, after: p.node.seen, awaited: true}
+		r := &request{op: o, epoch: rt.epoch, after: p.node.seen, fromClient: p.node.isClient, awaited: true}
 		take := func(a response) {
 			if !r.awaited {
 				return

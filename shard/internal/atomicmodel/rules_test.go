@@ -113,6 +113,18 @@ const (
 	t25Floor        rule = "T25Floor"     // a node raises its floor to the version that comes with a write
 	t25Pass         rule = "T25Pass"      // its coordinator passes that version on
 	t25Intent       rule = "T25Intent"    // an intent gets a version above the floor of its node
+	t25Refuse       rule = "T25Refuse"    // a node refuses a write if only a silent node could confirm its client's version
+	t26Hide         rule = "T26Hide"      // a reader hides the rows that had expired when its version was chosen
+	t26Lowest       rule = "T26Lowest"    // it goes by the lowest clock
+	t26Own          rule = "T26Own"       // the first reader of a shared version goes by the time that the version carries
+	t26Shared       rule = "T26Shared"    // so do later readers
+	t27Begin        rule = "T27Begin"     // the writes of a standby's step get versions above its beginning
+	t27End          rule = "T27End"       // and below its end
+	t27Floor        rule = "T27Floor"     // a reader raises the floor of the step's row to its version
+	t27Wait         rule = "T27Wait"      // it waits for the end of a step that its version may lie in
+	t27Raise        rule = "T27Raise"     // it raises its version if that row is younger
+
+	e1Remove rule = "E1Remove" // a leader removes an expired row before it responds to a read at a version
 
 	c1Writes          rule = "C1Writes"    // a held shard takes no write
 	c1Resolve         rule = "C1Resolve"   // nor a Seal, Resolve or Forget
@@ -257,6 +269,17 @@ var removals = []struct {
 	{t25Floor, "writes out of order", orderSeeds + 1},
 	{t25Pass, "writes out of order", orderSeeds + 1},
 	{t25Intent, "writes out of order", orderSeeds + 2304},
+	{t25Refuse, "writes out of order", specialSeeds + 175},
+	{t26Hide, "expired row", specialSeeds + 2},
+	{t26Lowest, "revived row", specialSeeds + 53},
+	{t26Own, "two states at one version", specialSeeds + 2},
+	{t26Shared, "two states at one version", specialSeeds + 2},
+	{t27Begin, "torn step", specialSeeds},
+	{t27End, "torn step", specialSeeds},
+	{t27Floor, "torn step", specialSeeds + 1989},
+	{t27Wait, "torn step", specialSeeds},
+	{t27Raise, "torn step", specialSeeds},
+	{e1Remove, "revived row", specialSeeds + 170},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 11},

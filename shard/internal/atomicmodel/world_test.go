@@ -14,6 +14,9 @@ const (
 	healingTime = 30_000
 )
 
+// specialSeeds is the first seed of the walks that have TTLs, a standby, or nodes that distrust clients.
+const specialSeeds = 4_000_000
+
 // world is one walk.
 type world struct {
 	rng     *rand.Rand
@@ -30,6 +33,8 @@ type world struct {
 	shards []*shard // in key order
 	nodes  [3]node
 	oracle oracle
+
+	expiries map[int]int // of rows with a TTL, by their values
 
 	breach string
 	seen   map[string]int // how often the walk has come to the cases that the model is for
@@ -55,12 +60,16 @@ type profile struct {
 	ceilings bool
 	// storeFloors adds the floors of whole nodes, and stamped keys. Other walks go without, since no read may rely on these floors.
 	storeFloors bool
+	// distrust makes nodes check the versions that clients have seen.
+	distrust bool
+	// steadyClocks gives each node a skew from the start. It goes with a jump of 0.
+	steadyClocks bool
 
 	habits []habit // of all clients; nil: each draws its own
 }
 
 func newWorld(seed int, removed rule) *world {
-	w := &world{rng: rand.New(rand.NewPCG(uint64(seed), 0)), removed: removed, seen: map[string]int{}}
+	w := &world{rng: rand.New(rand.NewPCG(uint64(seed), 0)), removed: removed, seen: map[string]int{}, expiries: map[int]int{}}
 	w.profile = profile{
 		keys: w.oneOf(2, 3, 4, maxKeys), clients: w.oneOf(2, 3, maxClients), queueLimit: w.oneOf(2, 100),
 		skew: w.oneOf(sessionAhead, 4*sessionAge),
@@ -82,6 +91,9 @@ func newWorld(seed int, removed rule) *world {
 		}
 	}
 	switch {
+	case seed >= specialSeeds:
+		[]func(){w.profile.forExpiry, w.profile.forStandby, w.profile.forDistrust}[seed%3]()
+		w.profile.storeFloors = true
 	case seed >= orderSeeds:
 		w.profile.forOrder(seed)
 	case seed >= commitSeeds:
@@ -92,7 +104,10 @@ func newWorld(seed int, removed rule) *world {
 	if seed >= readerSeeds {
 		w.profile.versions, w.profile.ceilings = true, w.chance(75)
 	}
-	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}}
+	for i := 0; i < len(w.nodes) && w.profile.steadyClocks; i++ {
+		w.nodes[i].jump(w)
+	}
+	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}, expiredAt: map[row]int{}}
 	w.shards = []*shard{newShard(w, &state{keys: w.allKeys()})}
 	for k := 1; k < w.profile.keys; k++ {
 		if w.chance(60) {
@@ -145,7 +160,7 @@ func (w *world) breaks(format string, args ...any) {
 // walk runs the clients through the faults and a while beyond, until all is at rest.
 func (w *world) walk() {
 	for slot := range w.profile.clients {
-		w.spawn(&node{}, func(p *process) { (&client{process: p, slot: slot}).run() })
+		w.spawn(&node{isClient: true}, func(p *process) { (&client{process: p, slot: slot}).run() })
 	}
 	w.every(10, w.disturb)
 	w.every(20, func() { recoverOverdue(w) })
