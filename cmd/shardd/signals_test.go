@@ -75,7 +75,7 @@ func startProcess(t *testing.T, prefix ...string) (*exec.Cmd, *os.File) {
 			return cmd, r
 		}
 	}
-	t.Fatalf("the node did not start: %v\n%s", cmd.Wait(), strings.Join(said, "\n"))
+	t.Fatalf("the node did not start: %v, %v\n%s", lines.Err(), cmd.Wait(), strings.Join(said, "\n"))
 	return nil, nil
 }
 

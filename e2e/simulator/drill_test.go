@@ -18,7 +18,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -43,7 +42,7 @@ func TestEachMishap(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // as in runSeed
 	for i, m := range allMishaps() {
 		t.Run(m.name, func(t *testing.T) {
-			testcluster.Run(t, func(t *testing.T) { startDrill(t, int64(-1-i), slog.New(slog.DiscardHandler)).suffer(m) })
+			runReplayably(t, func(t *testing.T) { startDrill(t, int64(-1-i), slog.New(slog.DiscardHandler)).suffer(m) })
 		})
 	}
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // fleetFault is a fault of a fleet, or a mistake of its operator. When run returns, a node runs on every machine.
@@ -261,38 +260,40 @@ func (f *fleet) replaceVolume() {
 
 // Hazard: the old address swallows each attempt to connect, and all that an open stream sends, so the client never uses the new one.
 func TestAClientFindsAVolumeThatHasLeftADeadMachine(t *testing.T) {
-	for _, ledBefore := range []bool{false, true} {
-		testcluster.Run(t, func(t *testing.T) {
-			c := startPlainCluster(t, 3)
-			db := c.openProbe()
-			defer db.Close()
-			shards, err := c.shards(t.Context())
-			c.must("list the shards", err)
-			dead := c.all()[2]
-			lead := func() {
-				c.await("the node leads a shard", servedWithin, func(ctx context.Context) error {
-					_, err := c.admin.TransferLeader(ctx, shards[1].GetShardId(), dead.id.Load())
-					return err
-				})
-			}
-			if ledBefore {
-				lead()
-			}
-			c.must("put", putToAll(db, shards, putWithin))
-			dead.Host.Unplug()
-			c.ended(dead, dead.Crash(0, 0))
-			other := c.addMember()
-			other.SetDisk(dead.Disk())
-			c.restart(other)
-			lead()
-			c.must("put", putToAll(db, shards, failoverWithin))
+	for name, ledBefore := range map[string]bool{"it followed": false, "it led": true} {
+		t.Run(name, func(t *testing.T) { runReplayably(t, func(t *testing.T) { findMovedVolume(t, ledBefore) }) })
+	}
+}
+
+func findMovedVolume(t *testing.T, ledBefore bool) {
+	c := startPlainCluster(t, 3)
+	db := c.openProbe()
+	defer db.Close()
+	shards, err := c.shards(t.Context())
+	c.must("list the shards", err)
+	dead := c.all()[2]
+	lead := func() {
+		c.await("the node leads a shard", servedWithin, func(ctx context.Context) error {
+			_, err := c.admin.TransferLeader(ctx, shards[1].GetShardId(), dead.id.Load())
+			return err
 		})
 	}
+	if ledBefore {
+		lead()
+	}
+	c.must("put", putToAll(db, shards, putWithin))
+	dead.Host.Unplug()
+	c.ended(dead, dead.Crash(0, 0))
+	other := c.addMember()
+	other.SetDisk(dead.Disk())
+	c.restart(other)
+	lead()
+	c.must("put", putToAll(db, shards, failoverWithin))
 }
 
 // Hazard: a shard has one job at a time, so it fills up and rejects writes while a move for balance waits for its copy.
 func TestAMoveGivesWayToTheSplitOfAGrowingShard(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		s := newFleetScenario(newDice(1), true)
 		s.nodes = 3
 		s.copyTime = 20 * time.Second

@@ -13,7 +13,6 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/test/seeds"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -47,8 +46,8 @@ func TestAFullNodeIsFreedByTheManualsSteps(t *testing.T) {
 		"both fill it, and the node loses power": {(*fullNode).fillWithRows, (*fullNode).fillFromOutside, (*fullNode).losePower, (*fullNode).deleteRows},
 	} {
 		t.Run(name, func(t *testing.T) {
-			seed := seeds.One(t)
-			testcluster.Run(t, func(t *testing.T) {
+			runReplayably(t, func(t *testing.T) {
+				seed := seeds.One(t)
 				f := startFullNode(t, seed)
 				for _, step := range steps {
 					step(f)

@@ -14,13 +14,12 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/test/memnet"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/placement"
 )
 
 // The mishap "cut link" shows the same for backups and the archive.
 func TestJobsAndPortsWorkBesideACutLink(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 4)
 		_, err := c.admin.CreateKeyspace(t.Context(), &pb.CreateKeyspaceRequest{Name: keyspaceName})
 		c.must("create a keyspace", err)

@@ -10,12 +10,11 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/test/memnet"
-	"github.com/shardd/shardd/internal/test/testcluster"
 )
 
 // A seed may end with too few leaders for the check, so this test places them.
 func TestABatchWithALatePrepareIsAtomic(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		s := &simulation{cluster: c, dice: newDice(1), db: c.openClient("client1"), bare: c.openClient("client2", client.WithoutSessions())}
 		shards, err := c.shards(t.Context())

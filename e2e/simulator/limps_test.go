@@ -23,7 +23,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/test/memnet"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -208,7 +207,7 @@ func TestLastingFaults(t *testing.T) {
 					continue
 				}
 				t.Run(fmt.Sprintf("%s, %s, %d nodes", l.name, mode, nodes), func(t *testing.T) {
-					testcluster.Run(t, func(t *testing.T) { runLimp(t, l, mode, nodes) })
+					runReplayably(t, func(t *testing.T) { runLimp(t, l, mode, nodes) })
 				})
 			}
 		}
@@ -216,7 +215,7 @@ func TestLastingFaults(t *testing.T) {
 }
 
 func TestANodeThatIsFarAwayIsNotSlow(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		far, hosts := c.all()[2], hostsOf(c.all())
 		c.ended(far, far.Stop())
@@ -231,7 +230,7 @@ func TestANodeThatIsFarAwayIsNotSlow(t *testing.T) {
 }
 
 func TestBalanceGivesNoLeadersToASlowDiskThatQuorumsNeed(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		slow, dead := c.all()[1], c.all()[2]
 		leadersAfter := func(d time.Duration) float64 {
@@ -256,7 +255,7 @@ func TestBalanceGivesNoLeadersToASlowDiskThatQuorumsNeed(t *testing.T) {
 
 // Hazard: the peers take late pings of the last process for those of a running copy, and the node refuses to start.
 func TestANodeRestartsWhileItsOldPingsAreInFlight(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		m, hosts := c.all()[2], hostsOf(c.all())
 		heal := c.network.inject(hosts[2:], hosts[:2], memnet.Link{Jitter: 3 * time.Second})

@@ -156,6 +156,20 @@ func runInChild(ctx context.Context, binary string, seed int64) (r result, cpu t
 	return r, run.CPU, nil
 }
 
+// runReplayably is testcluster.Run, once in a test. With the patched runtime, as in CI, the test runs with a seed and in a process
+// of its own, so that its failure can be replayed.
+func runReplayably(t *testing.T, f func(*testing.T)) {
+	t.Helper()
+	if !replay.Patched || os.Getenv("SHARDD_SEED") != "" {
+		testcluster.Run(t, f)
+		return
+	}
+	c := replay.Here(t.Name(), 1)
+	if r := c.Run(t.Context(), os.Args[0], io.Discard); r.Err != nil {
+		t.Errorf("%s\n%v\n%s", r.Output, r.Err, c.Advice())
+	}
+}
+
 // runSeed runs one simulation in this process. If it fails, the log of the nodes stays in a file.
 func runSeed(t *testing.T, seed int64) {
 	// One thread is much cheaper, because idle threads spin. Two threads find races that one cannot.

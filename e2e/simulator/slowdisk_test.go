@@ -15,7 +15,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/test/seeds"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/node"
 )
@@ -48,8 +47,8 @@ func TestAClusterAgesOnSlowDisks(t *testing.T) {
 	}
 	const rows, valueBytes, rounds = 100, 40 << 10, 4
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-	seed := seeds.One(t)
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
+		seed := seeds.One(t)
 		d := newDice(uint64(seed))
 		sc := &scenario{nodes: 3, maxNodes: 3, syncTime: time.Millisecond, settings: node.Settings{
 			MemTableBytes: 256 << 10, CacheBytes: 4 << 20, LogFloorBytes: 64 << 10, LogSpareBytes: 64 << 10,

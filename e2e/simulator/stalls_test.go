@@ -10,7 +10,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/test/memnet"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
@@ -50,7 +49,7 @@ func (in *incident) unrelatedStalls() bool {
 // The stalls delay syncs and commits, and leaders pass that on to their followers. All three causes must stop slowing work down.
 func TestWorkDoesNotKeepYieldingToUnrelatedStalls(t *testing.T) {
 	const lasts = 20 * time.Second
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		db := c.openClient("client").All()
 		ctx, cancel := context.WithTimeout(t.Context(), lasts)

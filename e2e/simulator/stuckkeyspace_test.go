@@ -21,7 +21,6 @@ import (
 	etcdpb "github.com/shardd/shardd/internal/etcd/protocol"
 	"github.com/shardd/shardd/internal/freespace"
 	"github.com/shardd/shardd/internal/test/seeds"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -57,8 +56,8 @@ func TestAStuckKeyspaceIsFreedByTheManual(t *testing.T) {
 		"backlog gets its quorum":    {(*stuckKeyspace).loseVersions, (*stuckKeyspace).startLost},
 	} {
 		t.Run(name, func(t *testing.T) {
-			seed := seeds.One(t)
-			testcluster.Run(t, func(t *testing.T) {
+			runReplayably(t, func(t *testing.T) {
+				seed := seeds.One(t)
 				k := startStuckKeyspace(t, seed)
 				wantRelief := k.prepareRelief()
 				c.limit(k)

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/test/seeds"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -25,8 +24,8 @@ func TestAClusterAgesOnTightDisks(t *testing.T) {
 	const rows, valueBytes, flushes = 100, 40 << 10, 110
 	const low, critical = 384 << 10, 128 << 10
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-	seed := seeds.One(t)
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
+		seed := seeds.One(t)
 		d := newDice(uint64(seed))
 		sc := &scenario{nodes: 3, maxNodes: 3, syncTime: time.Millisecond, settings: node.Settings{
 			MemTableBytes: 256 << 10, CacheBytes: 4 << 20, ReserveBytes: -1, LowSpaceBytes: low, CriticalSpaceBytes: critical,

@@ -24,7 +24,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/test/memnet"
-	"github.com/shardd/shardd/internal/test/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node"
@@ -268,7 +267,7 @@ func (s *simulation) tryRollingUpdate(d dice, db *client.DB, shards []*pb.ShardI
 }
 
 func TestACrashLeavesNoNodeToSpareAtOnce(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3)
 		c.await("the cluster can spare a node", rejoinedWithin, c.canSpareANode)
 		m := c.all()[2]
@@ -284,7 +283,7 @@ func TestACrashLeavesNoNodeToSpareAtOnce(t *testing.T) {
 
 // Hazard: clients and the etcd port's alarm wait for a leader with free space, although there is none.
 func TestLeadersKnowFullDisksWithoutLeases(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
+	runReplayably(t, func(t *testing.T) {
 		c := startPlainCluster(t, 3, func(s *node.Settings) { s.NoLeases = true })
 		db := c.openProbe()
 		defer db.Close()

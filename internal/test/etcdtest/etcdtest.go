@@ -48,7 +48,9 @@ func Start(t testing.TB, flags ...string) *Server {
 	t.Cleanup(func() { _ = cmd.Wait() }) // the test's context has killed it
 	serving := regexp.MustCompile(`serving client traffic.*"address":"(.+?)"`)
 	var said []string
-	for lines := bufio.NewScanner(log); lines.Scan(); said = append(said, lines.Text()) {
+	lines := bufio.NewScanner(log)
+	for lines.Scan() {
+		said = append(said, lines.Text())
 		if m := serving.FindStringSubmatch(lines.Text()); m != nil {
 			go func() {
 				for lines.Scan() { // or etcd would stall on a full pipe
@@ -58,7 +60,7 @@ func Start(t testing.TB, flags ...string) *Server {
 			return s
 		}
 	}
-	t.Fatalf("etcd has ended:\n%s", strings.Join(said, "\n"))
+	t.Fatalf("etcd has ended (%v):\n%s", lines.Err(), strings.Join(said, "\n"))
 	return nil
 }
 

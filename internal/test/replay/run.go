@@ -17,7 +17,7 @@ import (
 	"time"
 )
 
-// Patched says whether Build has made this binary.
+// Patched says whether this binary has the patched runtime. The patches take effect only if SHARDD_SEED is set.
 const Patched = false
 
 const module = "github.com/shardd/shardd"
@@ -62,7 +62,7 @@ func (c Case) Command() string {
 
 // Advice tells the reader of a failure in this binary how to repeat it.
 func (c Case) Advice() string {
-	if Patched {
+	if Patched && os.Getenv("SHARDD_SEED") != "" {
 		return "Repeat it with: " + c.Command()
 	}
 	return fmt.Sprintf("Replay the seed with: %s\n"+
