@@ -42,20 +42,20 @@ func startCounterLoad(t *testing.T) *counterLoad {
 	return l
 }
 
-// run has callers add to the counter for two seconds, and returns the number of their commits.
-func (l *counterLoad) run(callers int) int64 {
-	before, end := l.commits.Load(), time.Now().Add(2*time.Second)
+// run has four callers add to the counter for a time, and returns the number of their commits in a second.
+func (l *counterLoad) run(lasts time.Duration) float64 {
+	before, began := l.commits.Load(), time.Now()
 	var wg sync.WaitGroup
-	for caller := range callers {
+	for caller := range 4 {
 		wg.Go(func() {
-			for ; time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+			for ; time.Since(began) < lasts; time.Sleep(10 * time.Millisecond) {
 				l.add(putAndAdd, fmt.Appendf(nil, "g%d", caller))
 				l.commits.Add(1)
 			}
 		})
 	}
 	wg.Wait()
-	return l.commits.Load() - before
+	return float64(l.commits.Load()-before) / time.Since(began).Seconds()
 }
 
 // adder is a way to write a key and to add 1 to the counter.
@@ -150,7 +150,7 @@ func TestAWaitingAdditionDoesNotSlowTheOthersOfItsCounter(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := startCounterLoad(t)
-				alone := l.run(8)
+				alone := l.run(200 * time.Millisecond)
 				tc.block(l, []byte(tc.key))
 				var waiters sync.WaitGroup
 				for i := range tc.waiters {
@@ -165,8 +165,8 @@ func TestAWaitingAdditionDoesNotSlowTheOthersOfItsCounter(t *testing.T) {
 					})
 				}
 				time.Sleep(5 * time.Millisecond)
-				during := l.run(8)
-				t.Logf("the others commit %d times alone, and %d times beside the waiter", alone, during)
+				during := l.run(2 * time.Second)
+				t.Logf("the others commit %.0f times a second alone, and %.0f times beside the waiter", alone, during)
 				if during < alone*8/10 {
 					t.Error("they have lost more than a fifth of their rate")
 				}
@@ -183,7 +183,7 @@ func TestAWaitingAdditionDoesNotSlowTheOthersOfItsCounter(t *testing.T) {
 func TestAdditionsThatWaitForDifferentKeysDoNotSlowTheOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := startCounterLoad(t)
-		alone := l.run(8)
+		alone := l.run(200 * time.Millisecond)
 		var waiters sync.WaitGroup
 		keys := []string{"a1", "q1", "z1", "a2", "q2", "z2"}
 		for i, key := range keys {
@@ -193,8 +193,8 @@ func TestAdditionsThatWaitForDifferentKeysDoNotSlowTheOthers(t *testing.T) {
 				l.add(adder(i%4), []byte(key))
 			})
 		}
-		if during := l.run(8); during < alone*8/10 {
-			t.Errorf("the others commit %d times alone, and %d times beside the waiters", alone, during)
+		if during := l.run(2 * time.Second); during < alone*8/10 {
+			t.Errorf("the others commit %.0f times a second alone, and %.0f times beside the waiters", alone, during)
 		}
 		waiters.Wait()
 		if got, want := numberAt(t, l.db, counterKey()), l.commits.Load()+int64(len(keys)); got != want {
@@ -230,7 +230,7 @@ func TestAnAdditionIsNotStarvedByASeriesOfSlowTransactions(t *testing.T) {
 				}
 				wg.Go(func() {
 					time.Sleep(tc.busyAfter)
-					l.run(8)
+					l.run(6*hold - tc.busyAfter) // for longer than the addition may take
 				})
 				time.Sleep(100 * time.Millisecond)
 				if took := timed(func() { l.add(withVersion, []byte(tc.key)) }); took > 5*hold {
@@ -247,7 +247,8 @@ func TestMetricsTellWhetherAdditionsShareTheirCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := startCounterLoad(t)
 		before := clusterSum(t, l.Cluster, "shardd_txn_fallbacks_total")
-		commits := float64(l.run(8))
+		l.run(time.Second)
+		commits := float64(l.commits.Load())
 		l.add(withVersion, []byte("g"))
 		if grouped := clusterSum(t, l.Cluster, "shardd_txn_group_commits_total"); grouped < commits/2 || grouped > commits {
 			t.Errorf("%v of %v commits count as shared", grouped, commits)

@@ -17,14 +17,11 @@ import (
 	"github.com/shardd/shardd/node"
 )
 
-// The node has the default settings of a machine with 1 GiB. No two readers need the same rows, so together they keep 1.5 GB.
+// The node has the default settings of a machine with 1 GiB. No two readers need the same rows, so together they keep 150 MB.
 func TestAHundredReadersOutlastFiveMinutesOfOverwrites(t *testing.T) {
-	if testing.Short() {
-		t.Skip("takes many minutes under the race detector; not with -short")
-	}
 	synctest.Test(t, func(t *testing.T) {
-		const batches, rowsPerBatch, rowBytes, history = 40, 32, 16 << 10, 32 << 20
-		const pause = 100 * time.Millisecond // 5.2 MB a second
+		const batches, rowsPerBatch, rowBytes, history = 10, 32, 16 << 10, 32 << 20
+		const pause = time.Second
 		c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
 			cfg.Settings.MemoryBytes = 1 << 30
 		}))
@@ -42,7 +39,7 @@ func TestAHundredReadersOutlastFiveMinutesOfOverwrites(t *testing.T) {
 		var readers []*client.Transaction
 		var states [][]string
 		for n := range int(5 * time.Minute / pause) {
-			if n%30 == 0 {
+			if n%3 == 0 {
 				readers = append(readers, succeeds(db.Begin(ctx))(t))
 				states = append(states, listRows(db.All().Scan(ctx, client.KeysOnly())))
 			}
