@@ -3,13 +3,13 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
 QUICK = CGO_ENABLED=0 GOFLAGS="$$(go env GOFLAGS) -gcflags=all=-dwarf=false"
 
-# The main packages of each layer, from the bottom up. The tests of client and cmd run whole nodes. .ci/run reads this line.
+# The main packages of each layer, from the bottom up. The tests of client and cmd run whole nodes.
 LAYERS = ./engine ./engine/internal/wal ./shard ./shard/apply ./shard/shardtest ./transport ./snapshotter ./router/... ./placement ./placement/fitness ./placement/plan ./placement/recoveryplan ./placement/stores ./keyspace/... ./backup/backups ./backup/restore ./node/internal/... ./client ./cmd/shardd ./cmd/shardctl ./e2e
 
 test: ## the tests of each layer; about five minutes on two cores
@@ -57,10 +57,29 @@ test-etcd-programs: ## etcdctl, Kubernetes, RabbitMQ, Patroni and Vault on a key
 test-sdk: ## linters, type checkers and the suite of the packages for Python and Node.js; installs their tools; ARGS goes to pytest
 	bash sdk/check.sh $(ARGS)
 
+test-e2e: ## every test of e2e with a few rounds, and each measurement of bench/figures at its smallest size; CI runs a selection
+	SHARDD_E2E=short $(QUICK) go test -count 1 -parallel 8 -timeout 1h -skip IsUpgraded ./e2e
+	SHARDD_E2E=short $(QUICK) go test -count 1 -run '^TestFigures' ./bench/figures
+
+test-outside: test-etcd ## test-etcd, the suite of go-datastore, programs that also link etcd's client, and the import with the newest etcd
+	$(QUICK) go test -C e2e/datastore -count 1 .
+	$(QUICK) bash e2e/etcd/beside.sh
+	for p in etcd:server etcdctl:etcdctl etcdutl:etcdutl; do \
+		$(QUICK) go build -C e2e/etcd -o $(CURDIR)/build/etcd/$${p%:*} go.etcd.io/etcd/$${p#*:}/v3 || exit; done
+	PATH=$(CURDIR)/build/etcd:$$PATH $(QUICK) go test -count 1 ./cmd/shardctl ./internal/etcd
+
+test-tools: ## the chart, the files of a release, the alerts and the dashboard; some tests skip unless helm and promtool are on PATH
+	$(QUICK) go test -C tools -count 1 ./...
+	$(QUICK) go test -C tools/monitor -count 1 .
+
+lint: ## go vet and staticcheck themselves; CI runs their checks through tools/lint, which is quicker
+	staticcheck=$$(go tool -modfile=tools/go.mod -n staticcheck) && for m in . tools e2e/etcd e2e/datastore bench/peers; do \
+		(cd $$m && go vet ./... && $$staticcheck ./...) || exit; done
+
 ci: ## what has to pass before a change lands
 	bash .ci/run
 
-test-upgrades: ## the last release upgraded node by node, and a killed cluster of every release in api/released.txt; CI kills only one
+test-upgrades: ## the last release upgraded node by node, and a killed cluster of every release in api/released.txt
 	SHARDD_E2E=long $(QUICK) go test -count 1 -timeout 1h -run IsUpgraded ./e2e
 
 # The only place that has the version. The release program puts it into the binaries, the image and the chart.
@@ -68,7 +87,8 @@ VERSION = 0.7.0
 release: ## archives, packages, image, chart, manifests and client packages, into build/release-VERSION; takes Go, git, Node.js and Python
 	go run -C tools ./release $(VERSION)
 
-release-check: $(if $(CHECKS),,test-upgrades) ## test-upgrades, and install, start, upgrade and remove each of them in a throw-away root; the script lists the tools that it takes
+TOO_SLOW_FOR_CI = lint test-tools test-race test-e2e test-outside test-upgrades
+release-check: $(if $(CHECKS),,$(TOO_SLOW_FOR_CI)) ## those tests, and install, start, upgrade and remove each file in a throw-away root; the script lists the tools that it takes
 	bash tools/release/check/run.sh $(VERSION) $(CHECKS)
 
 # Benchmarks measure shardd with the compiler's profile, as it is released.
