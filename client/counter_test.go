@@ -90,7 +90,7 @@ func (l *counterLoad) add(how adder, key []byte) {
 	}
 }
 
-// The ways to make a key unavailable for more than two seconds.
+// The ways to make a key unavailable. A claim or a lock lasts for more than two seconds, and an election for over half a second.
 
 func (l *counterLoad) claim(key []byte) {
 	succeeds(unaryClient(l.t, l.Cluster).Claim(l.t.Context(), claimOf(key, 3*time.Second)))(l.t)
@@ -151,6 +151,7 @@ func TestAWaitingAdditionDoesNotSlowTheOthersOfItsCounter(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := startCounterLoad(t)
 				alone := l.run(200 * time.Millisecond)
+				blocked := time.Now()
 				tc.block(l, []byte(tc.key))
 				var waiters sync.WaitGroup
 				for i := range tc.waiters {
@@ -159,8 +160,9 @@ func TestAWaitingAdditionDoesNotSlowTheOthersOfItsCounter(t *testing.T) {
 							time.Sleep(100 * time.Millisecond)
 						}
 						time.Sleep(time.Duration(i) * 50 * time.Millisecond)
-						if took := timed(func() { l.add(tc.how, []byte(tc.key)) }); took < 500*time.Millisecond {
-							t.Errorf("the waiter has waited for only %s", took)
+						l.add(tc.how, []byte(tc.key))
+						if took := time.Since(blocked); took < 500*time.Millisecond {
+							t.Errorf("the key was unavailable for only %s", took)
 						}
 					})
 				}
