@@ -60,11 +60,16 @@ func (c Case) Command() string {
 	return command
 }
 
-// Advice tells the reader of a failure in this binary how to repeat it.
+// Advice tells the reader of a failure how to repeat it, if this binary ran with SHARDD_SEED.
 func (c Case) Advice() string {
-	if Patched && os.Getenv("SHARDD_SEED") != "" {
+	if Patched {
 		return "Repeat it with: " + c.Command()
 	}
+	return c.AdviceForUsualScheduler()
+}
+
+// AdviceForUsualScheduler is Advice for a run whose order of goroutines no seed has decided.
+func (c Case) AdviceForUsualScheduler() string {
 	return fmt.Sprintf("Replay the seed with: %s\n"+
 		"This run had Go's usual scheduler, so the replay has another order of goroutines. If it passes, try more orders with:\n"+
 		"SHARDD_SEED=%d go test -count 10 -failfast -run '%s' %s", c.Command(), c.Seed, c.Pattern(), c.Package)

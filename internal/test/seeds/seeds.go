@@ -145,8 +145,12 @@ func run(t *testing.T, seed int64, f func(t *testing.T, seed int64)) (why string
 		name = t.Name()
 		f(t, seed)
 	})
-	if !passed {
-		t.Log(replay.Here(t.Name(), seed).Advice())
+	switch c := replay.Here(t.Name(), seed); {
+	case passed:
+	case os.Getenv("SHARDD_SEED") != "":
+		t.Log(c.Advice())
+	default:
+		t.Log(c.AdviceForUsualScheduler())
 	}
 	if v, ok := uneventful.LoadAndDelete(name); ok {
 		why = v.(string)
