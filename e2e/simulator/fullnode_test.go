@@ -43,7 +43,9 @@ func TestAFullNodeIsFreedByTheManualsSteps(t *testing.T) {
 		"rows fill it, and it is enlarged":       {(*fullNode).fillWithRows, (*fullNode).enlarge},
 		"a program fills it, and leaves":         {(*fullNode).fillFromOutside, (*fullNode).enlarge},
 		"a program fills it, and rows make room": {(*fullNode).fillFromOutside, (*fullNode).deleteRows, (*fullNode).stopAndStart},
-		"both fill it, and the node loses power": {(*fullNode).fillWithRows, (*fullNode).fillFromOutside, (*fullNode).losePower, (*fullNode).deleteRows},
+		"both fill it, and the node loses power": {
+			(*fullNode).fillWithRows, (*fullNode).settle, (*fullNode).fillFromOutside, (*fullNode).losePower, (*fullNode).deleteRows,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runReplayably(t, func(t *testing.T) {
@@ -115,6 +117,10 @@ func (f *fullNode) fillWithRows() {
 	f.node.Disk().LimitSpace(dataDir, 2*fullLow+f.dice.Uint64N(fullLow))
 	f.putUntilRefused()
 }
+
+// settle lets the node finish the work that the rows have caused. On a full disk, that work may use up the reserve, and a start then
+// says how much to free.
+func (f *fullNode) settle() { time.Sleep(time.Minute) }
 
 // fillFromOutside takes the last byte, and for a while also what the node frees.
 func (f *fullNode) fillFromOutside() {
