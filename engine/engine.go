@@ -127,6 +127,7 @@ func (e *Engine) Close() error {
 		e.trackers.Wait()
 	}
 	e.state.EndWaits()
+	e.snapshots.Close()
 	select {
 	case <-e.upkeepDone:
 	case <-e.state.Dead(): // the loops may be inside Pebble for ever

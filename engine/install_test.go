@@ -256,6 +256,9 @@ func TestAFailingDiskDuringAnInstallLeavesTheOldReplicaOrTheNewOne(t *testing.T)
 		in := c.prepare(t, dst)
 		before := everything(t, dst)
 		in.Staging = mustStage(t, dst, m, chunks)
+		if err := in.Staging.Finish(); err != nil {
+			t.Fatal(err)
+		}
 		steps, onSync := 1+rng.IntN(60), rng.IntN(2) == 0
 		if batch { // which takes fewer
 			steps = 1 + rng.IntN(3)

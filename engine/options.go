@@ -14,7 +14,9 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/snapshot"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -306,6 +308,25 @@ func (o Options) tableBytes() int64 {
 // maxTableBytes bounds tables on all levels, and with them how long one compaction keeps the others waiting. A store whose memtable
 // grows may have larger tables; see allowGrowth.
 const maxTableBytes = 128 << 20
+
+// ingestedTables returns the options for the tables of Raft snapshots, restores and the salvage.
+func (e *Engine) ingestedTables() ingest.TableOptions {
+	po := e.opts.pebbleOptions()
+	o := po.MakeWriterOptions(lsm.LastLevel, po.FormatMajorVersion.MaxTableFormat())
+	o.DisableValueBlocks = true    // as in spanPolicy
+	o.WritingToLowestLevel = false // Pebble may put the table higher
+	return ingest.TableOptions{WriterOptions: o, FullBytes: e.ingestedTableBytes()}
+}
+
+// ingestedTableBytes returns the size of a full ingested table. It is smaller on a small disk, because the low threshold of free space
+// rises with the size of the tables.
+func (e *Engine) ingestedTableBytes() uint64 {
+	size := uint64(maxTableBytes / e.opts.shrink)
+	if disk := e.DiskCapacity(); disk > 0 {
+		size = min(size, max(disk/roomPerMemTable, uint64(e.opts.tableBytes())))
+	}
+	return size
+}
 
 // spanPolicy keeps the two key spaces apart: a table ends where the local space ends. Log entries and replica states
 // are short-lived, so they stay in their tables, lightly compressed; data may have its values separated. Keys have no

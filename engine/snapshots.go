@@ -22,7 +22,7 @@ type (
 	Staging = snapshot.Staging
 	// Install says how a staged Raft snapshot becomes the replica.
 	Install = snapshot.Install
-	// ChunkError says why a chunk was rejected. The chunk can be sent again.
+	// ChunkError says why a chunk was rejected.
 	ChunkError = snapshot.ChunkError
 	// StagingFullError reports that staging more bytes would exceed Options.StagingBytes.
 	StagingFullError = ingest.StagingFullError
@@ -44,6 +44,8 @@ const (
 var (
 	// ErrChunkOrder reports a chunk that arrives out of order.
 	ErrChunkOrder = snapshot.ErrChunkOrder
+	// ErrChunkChecksum reports a chunk that was damaged on its way, and can be sent again. It matches ErrCorrupt.
+	ErrChunkChecksum = snapshot.ErrChunkChecksum
 	// ErrNoRoom reports that a table set would take the free space below the low threshold.
 	ErrNoRoom = tableset.ErrNoRoom
 	// ErrNotStaged reports that the store does not have a table set, or not all of it.
@@ -66,13 +68,13 @@ func (e *Engine) assembleTransfers() {
 		Reclaimer: e.reclaimer, FlushAll: e.checkpoints.FlushAll, Prepare: e.checkpoints.PrepareIngestion, Announce: e.views.Announce,
 	}
 	e.snapshots = &snapshot.Receiver{
-		DB: e.db, Dir: e.dir, State: e.state, Logger: o.Logger, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester,
+		DB: e.db, Dir: e.dir, State: e.state, Logger: o.Logger, Gate: o.Gate, Tables: e.ingestedTables, Quota: &e.staged, Ingester: e.ingester,
 		Trackers: e.trackers, Expiries: expiries, Batches: e.batches, Late: e.late, Commit: e.Commit, Space: e.Space,
 		BatchBytes: uint64(max(o.batchInstall, 0)),
 		Chunks:     m.chunksStaged, ChunkBytes: m.chunkBytesStaged, Installs: m.installs, InstallSeconds: m.installSeconds,
 	}
 	e.tableSets = &tableset.Store{
-		Dir: e.dir, State: e.state, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester, Expiries: expiries, Space: e.account,
+		Dir: e.dir, State: e.state, Tables: e.ingestedTables, Quota: &e.staged, Ingester: e.ingester, Expiries: expiries, Space: e.account,
 	}
 }
 
@@ -94,7 +96,7 @@ func (e *Engine) StagedBytes() uint64 { return e.staged.Used() }
 // meanwhile. The caller resets the Raft log afterwards, and then writes the entries of the Ready that carried the snapshot.
 //
 // After an error nothing has changed and the staging still exists, unless the error wraps ErrStopped. In that case the store has
-// failed, and the next start finds either the old or the new replica.
+// failed, and the next start finds either the old or the new replica. Install may be repeated if Staging.Finish has succeeded.
 func (e *Engine) Install(in Install) (ReplicaState, error) { return e.snapshots.Install(in) }
 
 // HasTables reports whether a table set is staged, completely and durably.

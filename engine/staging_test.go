@@ -2,6 +2,7 @@ package engine
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"hash/crc32"
 	"slices"
@@ -17,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // chunkOf builds a chunk by hand, with a right header, of whatever fill puts into the table.
@@ -33,7 +35,7 @@ func chunkOf(t testing.TB, like *Chunk, o sstable.WriterOptions, fill func(w *ss
 	return &c
 }
 
-func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
+func TestAChunkThatIsNotWhatItSaysIsRefused(t *testing.T) {
 	src, fs := newEngine(t), NewMemFS()
 	dst := mustOpen(t, testOptions(t, fs))
 	d := source(t, src, 200, 20)
@@ -76,7 +78,7 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 		is    error
 		want  string
 	}{
-		{"flipped bit", changed(func(c *Chunk) { c.SST[len(c.SST)/2] ^= 4 }), ErrCorrupt, "checksum"},
+		{"flipped bit", changed(func(c *Chunk) { c.SST[len(c.SST)/2] ^= 4 }), ErrChunkChecksum, "checksum"},
 		{"flipped bit and a new checksum", changed(func(c *Chunk) { c.SST[len(c.SST)/3] ^= 4; reseal(c) }), ErrCorrupt, ""},
 		{"cut", changed(func(c *Chunk) { c.SST = c.SST[:len(c.SST)-100] }), ErrCorrupt, "bytes, want"},
 		{"cut and a new header", changed(func(c *Chunk) { c.SST = c.SST[:len(c.SST)-100]; c.Size -= 100; reseal(c) }),
@@ -109,6 +111,8 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 		{"another table format", chunkOf(t, next, old, func(w *sstable.Writer) error { return w.Set(next.First, stored) }),
 			ErrCorrupt, "format"},
 	} {
+		testutil.Must(t, s.Remove())
+		s = mustStage(t, dst, metaOf(v), chunks[:first])
 		err := s.Add(c.chunk)
 		var ce *ChunkError
 		if !errors.Is(err, c.is) || !errors.As(err, &ce) || !strings.Contains(err.Error(), c.want) {
@@ -117,10 +121,17 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 		if s.Chunks() != uint32(first) {
 			t.Fatalf("%s: kept", c.name)
 		}
+		// A table may have some rows of the chunk, unless its header has shown the fault.
+		byHeader := errors.Is(err, ErrChunkOrder) || errors.Is(err, ErrChunkChecksum) || c.name == "cut" || c.name == "unknown span"
+		if err := s.Add(next); (err == nil) != byHeader {
+			t.Errorf("%s: the right chunk afterwards: %v", c.name, err)
+		}
+		if err := s.Finish(); (err == nil) != byHeader {
+			t.Errorf("%s: the end of the snapshot: %v", c.name, err)
+		}
 	}
-	if err := s.Add(chunks[first]); err != nil { // the right one still fits
-		t.Fatal(err)
-	}
+	testutil.Must(t, s.Remove())
+	s = mustStage(t, dst, metaOf(v), chunks[:first+1])
 	// Data, then sessions; and the same rows again under the next number.
 	if err := s.Add(changed(func(c *Chunk) { c.Seq++ })); !errors.Is(err, ErrChunkOrder) {
 		t.Fatal(err)
@@ -266,40 +277,29 @@ func TestAFullDiskCostsTheStagingAndNotTheStore(t *testing.T) {
 	v := mustView(t, src, 7)
 	defer closeView(t, v)
 	chunks := allChunks(t, v, sized(16<<10))
-	s := mustStage(t, dst, metaOf(v), chunks[:2])
-	left := 0
-	full := func() { // the disk is full after so many more writes
-		setHook(fs, func() {
-			if left--; left < 0 {
-				fs.FailWrites(syscall.ENOSPC)
-			}
-		})
-	}
-	well := func() { setHook(fs, nil); fs.FailWrites(nil) }
-	for left = range 3 { // creation, write
-		n := left
-		full()
-		err := s.Add(chunks[2])
-		well()
-		if n < 2 && (!errors.Is(err, syscall.ENOSPC) || s.Chunks() != 2) {
-			t.Fatalf("after %d steps: %v", n, err)
+	for _, staged := range []int{0, 2, len(chunks)} { // the disk is full for a table of records, within the data, and at its end
+		s := mustStage(t, dst, metaOf(v), chunks[:staged])
+		fs.FailWrites(syscall.ENOSPC)
+		var err error
+		for i := staged; i < len(chunks) && err == nil; i++ {
+			err = s.Add(chunks[i])
 		}
-		if err == nil {
-			break
+		err = cmp.Or(err, s.Finish())
+		fs.FailWrites(nil)
+		if _, later := dst.Install(installOf(s)); !errors.Is(err, syscall.ENOSPC) || !errors.Is(later, syscall.ENOSPC) {
+			t.Fatalf("after %d chunks: %v; the installation: %v", staged, err, later)
 		}
-		if names, err := stagedFiles(fs); err != nil || len(names) != 2 {
-			t.Fatalf("left in the staging: %v, %v", names, err)
-		}
+		testutil.Must(t, s.Remove())
+		noStaging(t, fs)
 	}
-	for _, c := range chunks[s.Chunks():] {
-		addOverWire(t, s, c)
-	}
+	s := mustStage(t, dst, metaOf(v), chunks)
+	testutil.Must(t, s.Finish())
 	// The small tables of an install: it is refused, and nothing has changed.
 	fs.FailWrites(syscall.ENOSPC)
 	if _, err := dst.Install(installOf(s)); !errors.Is(err, syscall.ENOSPC) {
 		t.Fatal(err)
 	}
-	well()
+	fs.FailWrites(nil)
 	if _, ok, err := dst.ReplicaState(7); ok || err != nil {
 		t.Fatal(ok, err)
 	}
@@ -339,14 +339,4 @@ func TestMetaThatContradictsItselfIsNotStaged(t *testing.T) {
 	if n := dst.StagedBytes(); n != 0 {
 		t.Fatal(n)
 	}
-}
-
-// stagedFiles lists the files of the only snapshot that is being staged.
-func stagedFiles(fs *FS) ([]string, error) {
-	dir := testDir + "/" + ingest.StagingDir
-	names, err := storefs.Raw(fs).List(dir)
-	if err != nil || len(names) != 1 {
-		return nil, err
-	}
-	return storefs.Raw(fs).List(dir + "/" + names[0])
 }

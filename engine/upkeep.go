@@ -183,7 +183,7 @@ func (e *Engine) Salvage() (lost int, err error) {
 		if err = errors.Join(e.checkpoints.SpillAll(), e.late.DrainAll()); err == nil {
 			lost, err = salvage.Run(salvage.Config{
 				DB: e.db, Dir: e.dir, Events: e.events, Ingest: e.ingester.Ingest, Known: e.damage.Known, Lost: e.metrics.salvaged,
-				Version: e.opts.Gate.Active(),
+				Tables: e.ingestedTables(),
 			})
 		}
 		return err

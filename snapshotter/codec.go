@@ -7,7 +7,9 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/rpc"
 )
@@ -73,6 +75,61 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 		out = append(out, f.data)
 	}
 	return out, nil
+}
+
+// inRequest receives a StreamRequest, and passes it to use while gRPC's buffer is still valid. Protobuf would copy the data of each part
+// into new memory.
+type inRequest struct {
+	use func(*sharddv1.StreamRequest) error // must not keep the data of a part
+	err error                               // of use; gRPC would report it to the sender as Internal
+}
+
+// UnmarshalWire is called by the codec of package rpc.
+func (in *inRequest) UnmarshalWire(b []byte) error {
+	m, err := decodeRequest(b)
+	if err == nil {
+		in.err = in.use(m)
+	}
+	return err
+}
+
+// decodeRequest is proto.Unmarshal, except that the data of a part refers to b.
+func decodeRequest(b []byte) (*sharddv1.StreamRequest, error) {
+	m := &sharddv1.StreamRequest{}
+	fields, n := consumeBytesField(b, fieldPart)
+	if n != len(b) || n == 0 {
+		return m, proto.Unmarshal(b, m)
+	}
+	var data, others []byte
+	for len(fields) > 0 {
+		value, n := consumeBytesField(fields, fieldData)
+		if n > 0 {
+			data, fields = value, fields[n:]
+			continue
+		}
+		_, _, n = protowire.ConsumeField(fields)
+		if n < 0 {
+			return nil, protowire.ParseError(n)
+		}
+		others, fields = append(others, fields[:n]...), fields[n:]
+	}
+	part := &sharddv1.SnapshotPart{}
+	err := proto.Unmarshal(others, part)
+	part.Data, m.Frame = data, &sharddv1.StreamRequest_Part{Part: part}
+	return m, err
+}
+
+// consumeBytesField returns the value and the encoded size of the first field in b. The size is 0 unless it is the wanted field, and valid.
+func consumeBytesField(b []byte, want protowire.Number) (value []byte, size int) {
+	field, kind, tagSize := protowire.ConsumeTag(b)
+	if field != want || kind != protowire.BytesType {
+		return nil, 0
+	}
+	value, valueSize := protowire.ConsumeBytes(b[tagSize:])
+	if valueSize < 0 {
+		return nil, 0
+	}
+	return value, tagSize + valueSize
 }
 
 // table is a chunk's table while gRPC reads from it. It is a pool that its parts return to: when the last one has, and

@@ -11,9 +11,9 @@
 //	  a sending slot: Reserve{id, meta, size}  ->    Target.AcceptSnapshot, then wait for a slot and bytes
 //	                                           <-    Granted{chunks, resume} or Declined{reason, wait}
 //	  view pinned; Reserve{meta of the view}   ->    Target.AcceptSnapshot again, with what will be installed
-//	  chunk by chunk, cut into parts           ->    assembled, checksum, Staging.Add: checked, written, synced
+//	  chunk by chunk, cut into parts           ->    assembled; Staging.Add: verified, appended to a table
 //	                                           <-    Staged{chunks, bytes}
-//	  Finish{chunks, bytes}                    ->    Target.InstallSnapshot
+//	  Finish{chunks, bytes}                    ->    Staging.Finish, Target.InstallSnapshot
 //	  Done(nil)                                <-    Installed
 //
 // The sender pins nothing before the first Reserve, so that a shard that waits long for its turn does not hold back compactions.

@@ -293,6 +293,15 @@ func TestPartsAreWrittenAsProtobufReadsThem(t *testing.T) {
 			t.Errorf("part of chunk %d is read as chunk %d, %d bytes", f.chunk, got.GetPart().GetChunk(),
 				len(got.GetPart().GetData()))
 		}
+		plain, _ := proto.Marshal(&got)
+		for _, b := range [][]byte{bufs.Materialize(), plain} {
+			if own, err := decodeRequest(b); err != nil || !proto.Equal(own, &got) {
+				t.Errorf("the receiver reads the part of chunk %d as %.100v: %v", f.chunk, own, err)
+			}
+			if _, err := decodeRequest(b[:len(b)-1]); err == nil {
+				t.Errorf("the receiver accepts a truncated part of chunk %d", f.chunk)
+			}
+		}
 		bufs.Free()
 	}
 	if released != 0 {

@@ -1,6 +1,7 @@
 package snapshotter
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -18,17 +19,10 @@ func (r *recvStream) read() {
 	defer close(r.events)
 	var a assembly
 	defer func() { a.drop() }()
-	for finished := false; ; {
-		m, err := r.grpc.Recv()
+	var ev event
+	finished := false
+	in := &inRequest{use: func(m *sharddv1.StreamRequest) (err error) {
 		r.idle.Stop()
-		if err != nil {
-			if errors.Is(err, io.EOF) {
-				err = status.Error(codes.Canceled, "the sender ended the stream early")
-			}
-			r.fault = err
-			return
-		}
-		var ev event
 		switch f := m.Frame.(type) {
 		case *sharddv1.StreamRequest_Reserve:
 			ev.reserve = f.Reserve
@@ -38,8 +32,16 @@ func (r *recvStream) read() {
 			finished = true
 			ev, err = r.last(&a, f.Finish)
 		}
-		if err != nil {
-			r.fault = err
+		return err
+	}}
+	for {
+		ev = event{}
+		err := r.grpc.RecvMsg(in)
+		if errors.Is(err, io.EOF) {
+			err = status.Error(codes.Canceled, "the sender ended the stream early")
+		}
+		if r.fault = cmp.Or(err, in.err); r.fault != nil {
+			r.idle.Stop()
 			return
 		}
 		if ev.complete() {

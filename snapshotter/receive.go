@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io"
 	"log/slog"
 	"time"
@@ -414,11 +413,6 @@ func (r *recvStream) reserveAtLeast(n uint64) {
 func (r *recvStream) stage(c *engine.Chunk) error {
 	began := r.s.cfg.Clock.Boot()
 	defer func() { r.sn.checked += r.s.cfg.Clock.Boot() - began }()
-	// Damage on the way is told from damage at the source: only the former is worth sending again.
-	if sum := crc32.Checksum(c.SST, crc32.MakeTable(crc32.Castagnoli)); sum != c.CRC {
-		r.s.metrics.damaged.Inc()
-		return status.Errorf(codes.DataLoss, "chunk %d arrived with checksum %08x, want %08x", c.Seq, sum, c.CRC)
-	}
 	if no := r.s.checkReservation(r.sn, uint64(c.Size)); no != nil {
 		return no
 	}
@@ -432,9 +426,17 @@ func (r *recvStream) stage(c *engine.Chunk) error {
 		r.sn.reservation.Wrote(uint64(c.Size))
 		r.reserveAtLeast(r.sn.bytes)
 		return r.staged()
+	case errors.Is(err, engine.ErrChunkChecksum): // unlike damage at the source, this is worth sending again
+		r.s.metrics.damaged.Inc()
+		return status.Error(codes.DataLoss, err.Error())
 	case errors.Is(err, engine.ErrCorrupt), errors.Is(err, engine.ErrChunkOrder):
 		return &refusal{code: declinedDamaged, reason: err.Error()}
 	}
+	return cannotWrite(err)
+}
+
+// cannotWrite is the refusal after a failed write to the staging directory.
+func cannotWrite(err error) *refusal {
 	return &refusal{code: declinedSpace, reason: err.Error(), wait: retryFull, noRoom: true}
 }
 
@@ -456,6 +458,9 @@ func (r *recvStream) finish(f *sharddv1.SnapshotFinish) error {
 		return r.end(&refusal{code: declinedInvalid, reason: fmt.Sprintf(
 			"%d chunks with %d bytes were staged, but %d chunks with %d bytes were announced",
 			n, sn.bytes, f.GetChunks(), f.GetBytes())})
+	}
+	if err := r.during(sn.staging.Finish); err != nil {
+		return r.end(cannotWrite(err))
 	}
 	sn.meter.enter(Installing)
 	s.inbox.install(sn)

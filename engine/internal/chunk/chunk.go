@@ -187,8 +187,7 @@ func firstKey(src Source, span wire.Span) ([]byte, error) {
 	return key, storeerr.FromPebble(errors.Join(it.Error(), it.Close()))
 }
 
-// build builds a table from the first rows of [lo, hi), up to targetBytes. c is nil if the range is empty. The finished table is
-// verified, so that a fault in this machine's memory is not sent to other nodes.
+// build builds a table from the first rows of [lo, hi), up to targetBytes. c is nil if the range is empty.
 func (b *Builder) build(src Source, span byte, lo, hi []byte, targetBytes int) (c *Chunk, next []byte, err error) {
 	if bytes.Compare(lo, hi) >= 0 {
 		return nil, nil, nil
@@ -241,8 +240,5 @@ func (b *Builder) build(src Source, span byte, lo, hi []byte, targetBytes int) (
 	c.SST = buf.Bytes
 	c.Size = uint32(len(c.SST))
 	c.CRC = layout.Checksum(c.SST)
-	if err := sst.Validate(c.SST); err != nil {
-		return nil, nil, fmt.Errorf("verify the new table: %w", err)
-	}
 	return c, next, nil
 }

@@ -1,9 +1,10 @@
 // Package ingest replaces a range of keys by tables that were written outside the database. Raft snapshots, restores and the
 // salvage all use it. The tables are first written below StagingDir, within a Quota, and then ingested in one durable step.
-// The package does not look at the rows in the tables.
+// The package does not verify the rows in the tables.
 package ingest
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -11,9 +12,7 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/objstorage/objstorageprovider"
 	"github.com/cockroachdb/pebble/v2/sstable"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -27,7 +26,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -215,50 +213,26 @@ type Expiries struct {
 // StagedKeys is the range of keys, from First to Last, whose rows are in tables that have not been ingested yet.
 type StagedKeys struct{ First, Last []byte }
 
-// TableName returns the name of the i-th table that a Writer writes.
-func TableName(i int) string { return fmt.Sprintf("%06d.sst", i) }
-
-// Writer writes rows in ascending key order to a sequence of synced tables in one directory.
-type Writer struct {
-	Dir        storefs.Dir
-	Version    clusterversion.Version // all nodes of a cluster at this version can read the tables
-	TableBytes int                    // a table ends after this many bytes of keys and values
-	Tables     int                    // the number of the next table
-	Files      []string               // the paths of the tables so far
-
-	table  *sstable.Writer // nil between two tables
-	filled int
-}
-
-// InTable reports whether a table has been begun and not ended.
-func (w *Writer) InTable() bool { return w.table != nil }
-
-// Set adds a row.
-func (w *Writer) Set(key, value []byte) error {
-	if w.table == nil {
-		path := w.Dir.File(TableName(w.Tables))
-		f, err := w.Dir.Create(path, vfs.WriteCategoryUnspecified)
-		if err != nil {
+// Index adds the rows with an expiry to the index. walk must pass stored rows to its argument, in key order.
+func (x Expiries) Index(keys *StagedKeys, walk func(visit func(key, stored []byte) error) error) error {
+	const batchBytes = 1 << 20
+	var entries []layout.Expiring
+	size := 0
+	err := walk(func(key, stored []byte) error {
+		h, _, err := layout.DecodeValue(stored)
+		if err != nil || h.Expiry == 0 {
 			return err
 		}
-		// Sync while writing, or a sync of the write-ahead log would wait for the whole table.
-		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: 1 << 20})
-		w.table = sstable.NewWriter(objstorageprovider.NewFileWritable(f), sst.WriterOptions(w.Version))
-		w.Tables, w.Files = w.Tables+1, append(w.Files, path)
-	}
-	w.filled += len(key) + len(value)
-	if err := w.table.Set(key, value); err != nil || w.filled < w.TableBytes {
+		entries = append(entries, layout.Expiring{Expiry: h.Expiry, Key: bytes.Clone(key)})
+		size += layout.ExpiringFixedLen + len(key)
+		if size >= batchBytes {
+			err = x.Stage(keys, entries)
+			entries, size = entries[:0], 0
+		}
+		return err
+	})
+	if err != nil || len(entries) == 0 {
 		return err
 	}
-	return w.EndTable()
-}
-
-// EndTable finishes and syncs the current table, if there is one. It must be called after the last Set, also after an error.
-func (w *Writer) EndTable() error {
-	table := w.table
-	if table == nil {
-		return nil
-	}
-	w.table, w.filled = nil, 0
-	return table.Close()
+	return x.Stage(keys, entries)
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
+	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -45,12 +46,12 @@ func TestTheTablesOfAWriterReplaceOnlyTheIngestedRange(t *testing.T) {
 	for _, key := range []string{"a", "b", "f", "z"} {
 		testutil.Must(t, db.Set([]byte(key), []byte("old"), nil))
 	}
-	w := &Writer{Dir: storefs.Dir{FS: dir.FS, Path: StagingDir}, Version: clusterversion.Latest, TableBytes: 8}
+	w := &Writer{Dir: storefs.Dir{FS: dir.FS, Path: StagingDir}, Options: TableOptions{sst.WriterOptions(clusterversion.Latest), 1}}
 	for _, key := range []string{"b", "c", "d"} {
 		testutil.Must(t, w.Set([]byte(key), []byte("new")))
 	}
-	if testutil.Must(t, w.EndTable()); len(w.Files) != 2 {
-		t.Errorf("three rows of half a table each are in %s", w.Files)
+	if testutil.Must(t, w.EndTable()); len(w.Files) != 3 {
+		t.Errorf("three rows of a table each are in %s", w.Files)
 	}
 	g := &Ingester{
 		DB: db, Dir: dir, State: state, Rows: rowcache.New(0), Gaps: &scanskip.Gaps{}, Trackers: &tracker.Set{},

@@ -33,11 +33,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
-
-// tableBytes is the approximate size of the new tables.
-const tableBytes = 4 << 20
 
 // Config has the dependencies of a salvage.
 type Config struct {
@@ -48,7 +44,7 @@ type Config struct {
 	Known  func() []string    // the names of the files that are known to be damaged
 	Lost   prometheus.Counter // replicas that have lost records of the local space
 
-	Version clusterversion.Version // the cluster version, which decides the format of the new tables
+	Tables ingest.TableOptions // of the new tables
 }
 
 // salvager is the state of one call of Run.
@@ -76,7 +72,7 @@ func (s *salvager) replace(lo, hi []byte, fill func(w *ingest.Writer) error) err
 	if err := errors.Join(dir.RemoveAll(dir.Path), dir.MkdirAll(dir.Path, 0o755)); err != nil {
 		return err
 	}
-	w := &ingest.Writer{Dir: dir, Version: s.Version, TableBytes: tableBytes}
+	w := &ingest.Writer{Dir: dir, Options: s.Tables}
 	err := errors.Join(fill(w), w.EndTable())
 	if err == nil {
 		err = s.Ingest(w.Files, pebble.KeyRange{Start: lo, End: hi})

@@ -9,7 +9,9 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -28,7 +30,8 @@ func TestADamagedTableIsReplacedAndOnlyTheReplicaThatLostRowsIsMarked(t *testing
 	events := eventlog.New(slog.New(slog.DiscardHandler))
 	defer events.Close()
 	lost, err := Run(Config{
-		DB: db, Dir: dir, Events: events, Known: func() []string { return []string{name} }, Version: clusterversion.Latest,
+		DB: db, Dir: dir, Events: events, Known: func() []string { return []string{name} },
+		Tables: ingest.TableOptions{WriterOptions: sst.WriterOptions(clusterversion.Latest), FullBytes: 1 << 20},
 		Ingest: func(files []string, span pebble.KeyRange) error {
 			_, err := db.IngestAndExcise(t.Context(), files, nil, nil, span)
 			return err

@@ -23,7 +23,7 @@ import (
 
 // Install.
 //
-//	Prepare  Small synced tables are written next to the staged chunks. They replace the other records of the shard, and remove
+//	Prepare  Small synced tables are written next to the staged rows. They replace the other records of the shard, and remove
 //	         the replicas that the snapshot subsumes.
 //	Ingest   One ingestion adds all tables and excises the range of data.
 //
@@ -81,6 +81,9 @@ func (rc *Receiver) install(in *Install, st *layout.ReplicaState) error {
 	if err := in.check(); err != nil {
 		return err
 	}
+	if err := in.Staging.Finish(); err != nil {
+		return err
+	}
 	shards := []base.ShardID{st.Shard}
 	for _, r := range in.Subsume {
 		shards = append(shards, r.Shard)
@@ -107,8 +110,6 @@ func (rc *Receiver) install(in *Install, st *layout.ReplicaState) error {
 func (in *Install) check() error {
 	s := in.Staging
 	switch {
-	case s.removed:
-		return errors.New("the staged files have been removed")
 	case in.Mark.ReplicaID != s.meta.To:
 		return fmt.Errorf("the replica mark names another replica, %d", in.Mark.ReplicaID)
 	case in.Hard.Term < s.meta.Applied.Term:
@@ -148,7 +149,7 @@ func outside(d *base.Descriptor, replaced []*base.Descriptor) wire.Spans {
 // ingest installs a snapshot by its tables. It replaces the records of shards. stale is the old data outside the snapshot's range.
 func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, shards []base.ShardID, stale wire.Spans) error {
 	s := in.Staging
-	files := slices.Clone(s.files)
+	files := slices.Concat(s.files, s.writing.data.Files)
 	data := pebble.KeyRange{Start: bytes.Clone(st.Desc.Start), End: bytes.Clone(st.Desc.End)}
 	sessions, sessionsEnd := layout.ShardSpan(layout.SpanSession, st.Shard)
 	extent := ingest.Extent{Shards: shards}
@@ -165,8 +166,7 @@ func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, shards []b
 		if err != nil {
 			return fmt.Errorf("build table: %w", err)
 		}
-		s.local++
-		path, err := s.write("local"+ingest.TableName(s.local), table)
+		path, err := s.write(table)
 		if err != nil {
 			return err
 		}
@@ -196,7 +196,7 @@ func (rc *Receiver) requestSpans(s *Staging, stale wire.Spans) []recordSpan {
 	})
 }
 
-// smallTable is the content of a table that Install ingests together with the chunks.
+// smallTable is the content of a table that Install ingests together with the staged rows.
 type smallTable struct {
 	records []layout.KV // ascending; a nil value deletes the key
 	lo, hi  []byte      // a range to delete, or nil

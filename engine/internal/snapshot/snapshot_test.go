@@ -43,6 +43,9 @@ func TestAStagingAcceptsOnlyTheNextChunkOfItsRangeAndReturnsItsQuota(t *testing.
 	rc := &Receiver{
 		Dir: storefs.Dir{FS: vfs.NewMem(), Path: "data"}, State: lifecycle.New(nil), Quota: &ingest.Quota{Limit: 1 << 20},
 		Expiries: ingest.Expiries{Unstage: func(*ingest.StagedKeys) {}}, Chunks: counter, ChunkBytes: counter,
+		Tables: func() ingest.TableOptions {
+			return ingest.TableOptions{WriterOptions: sst.WriterOptions(clusterversion.Latest), FullBytes: 1 << 20}
+		},
 	}
 	d := enginetest.Desc(7, 10, 20)
 	meta := &layout.SnapshotMeta{
@@ -55,19 +58,21 @@ func TestAStagingAcceptsOnlyTheNextChunkOfItsRangeAndReturnsItsQuota(t *testing.
 		t.Error("one attempt is staged twice")
 	}
 	testutil.Must(t, s.Add(chunkOf(t, 0, enginetest.Key(12))))
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name  string
 		chunk *chunk.Chunk
 		want  error
 	}{
-		"a skipped number":        {chunkOf(t, 2, enginetest.Key(13)), ErrChunkOrder},
-		"a repeated key":          {chunkOf(t, 1, enginetest.Key(12)), ErrChunkOrder},
-		"a key outside the shard": {chunkOf(t, 1, enginetest.Key(20)), storeerr.ErrCorrupt},
+		{"a skipped number", chunkOf(t, 2, enginetest.Key(13)), ErrChunkOrder},
+		{"a repeated key", chunkOf(t, 1, enginetest.Key(12)), ErrChunkOrder},
+		{"a key outside the shard", chunkOf(t, 1, enginetest.Key(20)), storeerr.ErrCorrupt},
+		{"the right chunk after invalid rows", chunkOf(t, 1, enginetest.Key(13)), storeerr.ErrCorrupt},
 	} {
 		if err := s.Add(c.chunk); !errors.Is(err, c.want) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: %v", c.name, err)
 		}
 	}
-	if s.Chunks() != 1 || !bytes.Equal(s.Resume(), lsm.KeyAfter(enginetest.Key(12))) || rc.Quota.Used() != s.Bytes() {
+	if s.Chunks() != 1 || !bytes.Equal(s.Resume(), lsm.KeyAfter(enginetest.Key(12))) || rc.Quota.Used() < s.Bytes() {
 		t.Errorf("%d chunks of %d bytes, %d reserved, resume at %q", s.Chunks(), s.Bytes(), rc.Quota.Used(), s.Resume())
 	}
 	if testutil.Must(t, s.Remove(), s.Remove()); rc.Quota.Used() != 0 {

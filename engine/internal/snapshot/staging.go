@@ -1,9 +1,13 @@
 // Package snapshot receives Raft snapshots. It verifies and stages their chunks, and installs a complete snapshot as the replica
 // of its shard. It does not decide whether a snapshot should be accepted, and it does not use the network.
 //
-// A snapshot in progress is a directory of tables, staging/<shard>-<replica>-<id>/. Each file is synced when it is written, so
+// A snapshot in progress is a directory of tables, staging/<shard>-<replica>-<id>/. Each table is synced when it is complete, so
 // that Install only has to link it. The names are not synced, because Open removes all staged snapshots. Nothing in the database
 // refers to the directory, so a crash or an error costs only the snapshot.
+//
+// The size of a chunk follows the rate of its stream, and may be as low as 1 MiB. A terabyte of such tables would be a million files.
+// So the rows of many chunks go into one table, which has the options of the store's last level. That table stays open while a broken
+// stream is resumed. A resumed stream needs nothing to be durable, because a snapshot does not outlive the receiver's process.
 package snapshot
 
 import (
@@ -36,7 +40,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// ChunkError says why a chunk was rejected. Nothing of the chunk has been kept, so it can be sent again.
+// ChunkError says why a chunk was rejected.
 type ChunkError struct {
 	Shard base.ShardID
 	Seq   uint32
@@ -49,8 +53,14 @@ func (e *ChunkError) Error() string { return fmt.Sprintf("chunk %d of %s: %v", e
 // Unwrap returns the reason: ErrCorrupt, ErrChunkOrder, or an error of the file system.
 func (e *ChunkError) Unwrap() error { return e.Err }
 
-// ErrChunkOrder reports a chunk that arrives out of order.
-var ErrChunkOrder = errors.New("not the next chunk")
+var (
+	// ErrChunkOrder reports a chunk that arrives out of order.
+	ErrChunkOrder = errors.New("not the next chunk")
+	// ErrChunkChecksum reports a chunk that was damaged after its sender had built it. It matches ErrCorrupt.
+	ErrChunkChecksum = fmt.Errorf("wrong checksum: %w", storeerr.ErrCorrupt)
+
+	errRemoved = errors.New("the staged files have been removed")
+)
 
 // Receiver stages and installs the Raft snapshots of a store. Fill in the exported fields before use. It is safe for concurrent use.
 type Receiver struct {
@@ -59,6 +69,7 @@ type Receiver struct {
 	State    *lifecycle.State
 	Logger   *slog.Logger
 	Gate     *clusterversion.Gate
+	Tables   func() ingest.TableOptions
 	Quota    *ingest.Quota
 	Ingester *ingest.Ingester
 	Trackers *tracker.Set
@@ -73,7 +84,18 @@ type Receiver struct {
 
 	Chunks, ChunkBytes, Installs, InstallSeconds prometheus.Counter
 
-	live sync.Map // the directories of the snapshots in progress
+	live sync.Map // the snapshots in progress, by directory
+}
+
+// Close closes the unfinished tables of the snapshots that nobody has removed. The next Open removes their files.
+func (rc *Receiver) Close() {
+	for _, value := range rc.live.Range {
+		s := value.(*Staging)
+		if s.writing.TryLock() { // otherwise its user is still at work, perhaps on a stalled disk, and will remove it
+			s.abortLocked(storeerr.ErrStopped)
+			s.writing.Unlock()
+		}
+	}
 }
 
 // Staging collects the chunks of one Raft snapshot. It ends with Install or Remove. Only one goroutine may use it at a time,
@@ -83,14 +105,20 @@ type Staging struct {
 	meta *layout.SnapshotMeta
 	dir  string
 
-	files    []string     // the staged tables, in key order
+	writing struct {
+		sync.Mutex // held while tables are written; only Receiver.Close competes for it
+		data       ingest.Writer
+		failure    error // why the tables are incomplete for good
+	}
+
+	files    []string     // the staged tables of records
 	records  []recordSpan // as layout.RecordSpans has them
-	local    int          // numbers the small tables of Install
+	local    int          // numbers the tables that are not data
 	reserved uint64
 	removed  bool
-	raw      uint64          // bytes of all rows
-	rows     []keptChunk     // all chunks, as long as they fit into one batch
-	expiring map[uint32]bool // the chunks that have rows with an expiry
+	raw      uint64       // bytes of all rows
+	rows     []keptChunk  // all chunks, as long as they fit into one batch
+	expiring map[int]bool // the numbers of the tables of data that have rows with an expiry
 	expiries ingest.StagedKeys
 
 	mu struct {
@@ -129,8 +157,9 @@ func (rc *Receiver) NewStaging(m *layout.SnapshotMeta, id [16]byte) (*Staging, e
 	if rc.State.Stopped() {
 		return nil, rc.State.StopErr()
 	}
-	s := &Staging{rc: rc, meta: m, reserved: m.ApproxBytes, expiring: make(map[uint32]bool)}
+	s := &Staging{rc: rc, meta: m, reserved: m.ApproxBytes, expiring: make(map[int]bool)}
 	s.dir = rc.Dir.PathJoin(rc.Dir.Path, ingest.StagingDir, fmt.Sprintf("%d-%d-%x", m.Shard, m.To, id))
+	s.writing.data = ingest.Writer{Dir: storefs.Dir{FS: rc.Dir.FS, Path: s.dir}, Options: rc.Tables()}
 	for _, span := range layout.RecordSpans(m.Desc) {
 		s.records = append(s.records, recordSpan{span, span.Start})
 	}
@@ -147,7 +176,7 @@ func (rc *Receiver) begin(s *Staging, id [16]byte) error {
 	if err := rc.Quota.Reserve(s.reserved); err != nil {
 		return err
 	}
-	if _, live := rc.live.LoadOrStore(s.dir, nil); live {
+	if _, live := rc.live.LoadOrStore(s.dir, s); live {
 		rc.Quota.Release(s.reserved)
 		return fmt.Errorf("snapshot %x is being staged already", id)
 	}
@@ -176,7 +205,7 @@ func (s *Staging) Chunks() uint32 {
 	return s.mu.chunks
 }
 
-// Bytes returns the size of the tables that have been staged.
+// Bytes returns the size of the chunks that have been staged.
 func (s *Staging) Bytes() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -193,100 +222,134 @@ func (s *Staging) Resume() []byte {
 	return append(bytes.Clone(s.mu.last), 0)
 }
 
-// Add verifies a chunk and stages it. When Add returns nil, the file has been written and synced. A *ChunkError, or an error that
-// wraps a *StagingFullError, leaves the staging unchanged, so the chunk may be sent again. A full disk is such an error. A sync
-// that fails for another reason stops the store.
+// Add verifies a chunk and stages its rows. After ErrChunkOrder, ErrChunkChecksum or a *StagingFullError, the staging is unchanged, so
+// the right chunk may follow. Invalid rows or a failed write leave part of the chunk in a table, and the staging can then only be removed.
+// A full disk is such an error. A sync that fails for another reason stops the store.
 func (s *Staging) Add(c *chunk.Chunk) error {
-	if s.removed {
-		return fmt.Errorf("stage %s: the staged files have been removed", layout.ReceiverName(s.meta))
-	}
+	s.writing.Lock()
+	defer s.writing.Unlock()
 	if s.rc.State.Stopped() {
 		return s.rc.State.StopErr()
 	}
-	table, end, err := s.examine(c)
-	if err != nil {
+	if err := s.writing.failure; err != nil {
+		return fmt.Errorf("stage %s: %w", layout.ReceiverName(s.meta), err)
+	}
+	if err := s.checkHeader(c); err != nil {
 		return &ChunkError{Shard: s.meta.Shard, Seq: c.Seq, Err: err}
 	}
-	if want := s.Bytes() + uint64(len(table)); want > s.reserved {
+	if want := s.Bytes() + uint64(c.Size); want > s.reserved {
 		if err := s.rc.Quota.Reserve(want - s.reserved); err != nil {
 			return fmt.Errorf("stage %s: %w", layout.ReceiverName(s.meta), err)
 		}
 		s.reserved = want
 	}
-	records, span := s.recordsOf(c), wire.Span{Start: s.meta.Desc.Start, End: s.meta.Desc.End}
-	if records != nil {
-		span = records.Span
+	add := s.addRecords
+	if c.Span == chunk.SpanData {
+		add = s.addDataLocked
 	}
-	var kept []keptChunk
-	if s.raw+c.RawBytes <= s.rc.BatchBytes { // copy first: the file system may change what it is given to write
-		kept = append(s.rows, keptChunk{span, bytes.Clone(c.SST)})
-	}
-	name, err := s.write(ingest.TableName(int(s.Chunks())), table)
+	span, err := add(c)
 	if err != nil {
+		s.abortLocked(err)
 		return &ChunkError{Shard: s.meta.Shard, Seq: c.Seq, Err: err}
 	}
-	s.files = append(s.files, name)
-	if records != nil {
-		records.rest = end
+	s.raw += c.RawBytes
+	if s.raw <= s.rc.BatchBytes {
+		s.rows = append(s.rows, keptChunk{span, bytes.Clone(c.SST)})
+	} else {
+		s.rows = nil
 	}
-	s.rows, s.raw = kept, s.raw+c.RawBytes
 	s.mu.Lock()
 	s.mu.chunks++
-	s.mu.bytes += uint64(len(table))
+	s.mu.bytes += uint64(c.Size)
 	s.mu.span, s.mu.last = c.Span, bytes.Clone(c.Last)
 	s.mu.Unlock()
 	s.rc.Chunks.Inc()
-	s.rc.ChunkBytes.Add(float64(len(table)))
+	s.rc.ChunkBytes.Add(float64(c.Size))
 	return nil
 }
 
-// examine verifies a chunk and returns the table to stage. A table of data is staged as it is, because the excise clears its
-// range. The spans of records are not excised. So a table of records is rebuilt with a range tombstone that reaches from the end of
-// the previous table to the returned key end.
-func (s *Staging) examine(c *chunk.Chunk) (table, end []byte, err error) {
+// checkHeader verifies that a chunk is the next one, and has arrived as it was sent.
+func (s *Staging) checkHeader(c *chunk.Chunk) error {
 	if err := chunk.Check(c); err != nil {
-		return nil, nil, err
+		return err
 	}
 	s.mu.Lock()
 	chunks, span, last := s.mu.chunks, s.mu.span, s.mu.last
 	s.mu.Unlock()
 	switch sum := layout.Checksum(c.SST); {
-	case c.Seq != chunks:
-		return nil, nil, fmt.Errorf("%w, which is chunk %d", ErrChunkOrder, chunks)
-	case chunks > 0 && span == chunk.SpanData && c.Span == chunk.SpanSession:
-		return nil, nil, fmt.Errorf("%w: sessions must come before data", ErrChunkOrder)
-	case chunks > 0 && bytes.Compare(c.First, last) <= 0:
-		return nil, nil, fmt.Errorf("%w: this chunk starts at %x, but the previous chunk ends at %x", ErrChunkOrder, c.First, last)
 	case uint64(c.Size) != uint64(len(c.SST)):
-		return nil, nil, fmt.Errorf("the table has %d bytes, want %d: %w", len(c.SST), c.Size, storeerr.ErrCorrupt)
+		return fmt.Errorf("the table has %d bytes, want %d: %w", len(c.SST), c.Size, storeerr.ErrCorrupt)
 	case sum != c.CRC:
-		return nil, nil, fmt.Errorf("checksum %08x, want %08x: %w", sum, c.CRC, storeerr.ErrCorrupt)
+		return fmt.Errorf("got %08x, want %08x: %w", sum, c.CRC, ErrChunkChecksum)
+	case c.Seq != chunks:
+		return fmt.Errorf("%w, which is chunk %d", ErrChunkOrder, chunks)
+	case chunks > 0 && span == chunk.SpanData && c.Span == chunk.SpanSession:
+		return fmt.Errorf("%w: sessions must come before data", ErrChunkOrder)
+	case chunks > 0 && bytes.Compare(c.First, last) <= 0:
+		return fmt.Errorf("%w: this chunk starts at %x, but the previous chunk ends at %x", ErrChunkOrder, c.First, last)
 	}
-	delete(s.expiring, c.Seq) // a rejected chunk may have set it
-	if c.Span == chunk.SpanData {
-		return c.SST, nil, walk(c, s.meta.Desc.Start, s.meta.Desc.End, func(key, value []byte) error {
-			h, _, err := layout.DecodeValue(value)
-			if err != nil {
-				return fmt.Errorf("value of %x: %w", key, err)
-			}
-			if h.Expiry != 0 {
-				s.expiring[c.Seq] = true
-			}
-			return nil
-		})
-	}
+	return nil
+}
+
+// addDataLocked appends the rows of a chunk to the tables of data, and returns the shard's range.
+func (s *Staging) addDataLocked(c *chunk.Chunk) (wire.Span, error) {
+	span, w := wire.Span{Start: s.meta.Desc.Start, End: s.meta.Desc.End}, &s.writing.data
+	return span, walk(c, span.Start, span.End, func(key, value []byte) error {
+		h, _, err := layout.DecodeValue(value)
+		if err != nil {
+			return fmt.Errorf("value of %x: %w", key, err)
+		}
+		err = w.Set(key, value)
+		if h.Expiry != 0 {
+			s.expiring[w.Tables-1] = true
+		}
+		return err
+	})
+}
+
+// addRecords stages a chunk of records as one table, and returns their span. An excise clears the range of data, but not the spans of
+// records. So the table gets a range tombstone that reaches from the end of the previous table to its own end.
+func (s *Staging) addRecords(c *chunk.Chunk) (wire.Span, error) {
 	records := s.recordsOf(c)
 	if records == nil {
-		return nil, nil, fmt.Errorf("the key %x is outside the records of the shard: %w", c.First, storeerr.ErrCorrupt)
+		return wire.Span{}, fmt.Errorf("the key %x is outside the records of the shard: %w", c.First, storeerr.ErrCorrupt)
 	}
-	end = lsm.KeyAfter(c.Last)
-	table, err = sst.Build(s.rc.Gate.Active(), len(c.SST), func(w *sstable.Writer) error {
+	end := lsm.KeyAfter(c.Last)
+	table, err := sst.Build(s.rc.Gate.Active(), len(c.SST), func(w *sstable.Writer) error {
 		if err := walk(c, records.Start, records.End, w.Set); err != nil {
 			return err
 		}
 		return w.DeleteRange(records.rest, end)
 	})
-	return table, end, err
+	if err != nil {
+		return wire.Span{}, err
+	}
+	path, err := s.write(table)
+	if err != nil {
+		return wire.Span{}, err
+	}
+	s.files, records.rest = append(s.files, path), end
+	return records.Span, nil
+}
+
+// Finish completes and syncs the last table. Install does so too, but a caller may not want to wait for the disk there. After an error,
+// the staging can only be removed.
+func (s *Staging) Finish() error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	if err := s.writing.data.EndTable(); err != nil {
+		s.abortLocked(err)
+	}
+	if s.rc.State.Stopped() {
+		return s.rc.State.StopErr() // a stopped store only pretends to sync
+	}
+	return s.writing.failure
+}
+
+// abortLocked closes the unfinished table, and makes all later calls but Remove fail.
+func (s *Staging) abortLocked(why error) {
+	s.writing.data.Abort()
+	s.writing.failure = why
 }
 
 // walk calls f for each row of a chunk. It fails unless the rows lie in [lo, hi) and match the chunk's header.
@@ -303,44 +366,28 @@ func walk(c *chunk.Chunk, lo, hi []byte, f func(key, value []byte) error) error 
 // indexExpiries adds the staged rows to the expiry index (E4). Call it after all files are written. On a full disk, a failed file
 // costs only the snapshot, but a failed write to the write-ahead log stops the store.
 func (s *Staging) indexExpiries() error {
-	for i, file := range s.files {
-		if !s.expiring[uint32(i)] {
-			continue
-		}
-		table, err := storefs.ReadFile(s.rc.Dir.FS, file)
-		if err != nil {
-			return err
-		}
-		var entries []layout.Expiring
-		_, err = sst.Walk(table, s.meta.Desc.Start, s.meta.Desc.End, func(key, value []byte) error {
-			h, _, err := layout.DecodeValue(value)
-			if h.Expiry != 0 {
-				entries = append(entries, layout.Expiring{Expiry: h.Expiry, Key: bytes.Clone(key)})
+	return s.rc.Expiries.Index(&s.expiries, func(visit func(key, stored []byte) error) error {
+		for i, file := range s.writing.data.Files {
+			if !s.expiring[i] {
+				continue
 			}
-			return err
-		})
-		if err == nil {
-			err = s.rc.Expiries.Stage(&s.expiries, entries)
+			if err := sst.WalkFile(s.rc.Dir.FS, file, s.meta.Desc.Start, s.meta.Desc.End, visit); err != nil {
+				return err
+			}
 		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+		return nil
+	})
 }
 
-// write writes and syncs a table in the staging directory. After an error it tries to remove the file.
-func (s *Staging) write(name string, table []byte) (path string, err error) {
-	path = s.rc.Dir.PathJoin(s.dir, name)
+// write writes and syncs a table that was built in memory. After an error it tries to remove the file.
+func (s *Staging) write(table []byte) (path string, err error) {
+	s.local++
+	path = s.rc.Dir.PathJoin(s.dir, "local"+ingest.TableName(s.local))
 	f, err := s.rc.Dir.Create(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return "", err
 	}
-	// Write in pieces, so that the kernel starts early and other syncs do not wait for the whole table.
-	const piece = 1 << 20
-	for at := 0; err == nil && at < len(table); at += piece {
-		_, err = f.Write(table[at:min(len(table), at+piece)])
-	}
+	_, err = f.Write(table)
 	if err == nil {
 		err = f.Sync()
 	}
@@ -359,6 +406,9 @@ func (s *Staging) Remove() error {
 		return nil
 	}
 	s.removed, s.rows = true, nil
+	s.writing.Lock()
+	s.abortLocked(errRemoved)
+	s.writing.Unlock()
 	s.rc.Expiries.Unstage(&s.expiries)
 	err := s.rc.Dir.RemoveAll(s.dir)
 	s.rc.release(s)

@@ -27,7 +27,7 @@ func TestEveryCheckFindsADamagedOrTruncatedTable(t *testing.T) {
 		_, err = file.Write(bytes.Clone(table))
 		testutil.Must(t, err, file.Close())
 		_, err = Walk(table, []byte("a"), []byte("z"), ignore)
-		return [3]error{err, Validate(table), CheckFile(t.Context(), fs, "1.sst", nil)}
+		return [3]error{err, WalkFile(fs, "1.sst", []byte("a"), []byte("z"), ignore), CheckFile(t.Context(), fs, "1.sst", nil)}
 	}
 	if errs := check(table); errs != [3]error{} {
 		t.Fatalf("an intact table: %v", errs)

@@ -8,7 +8,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
@@ -20,10 +19,10 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// WriterOptions returns the options for tables that will be ingested, in a format that all nodes of a cluster at version v read.
+// WriterOptions returns the options for chunks and for small tables of records, in a format that all nodes of a cluster at version v read.
 //
-// The compression (MinLZ, or Snappy where that is faster) is more than twice as fast as Go's Snappy on amd64. The bloom filter
-// has no measurable cost for rows of 1 KiB. It is worth having, because ingested tables stay in the lowest level for a long time.
+// The compression (MinLZ, or Snappy where that is faster) is more than twice as fast as Go's Snappy on amd64. A chunk has a bloom filter,
+// because a node of release 0.7.0 ingests it as it is. The filter has no measurable cost for rows of 1 KiB.
 func WriterOptions(v clusterversion.Version) sstable.WriterOptions {
 	return sstable.WriterOptions{
 		Comparer:           pebble.DefaultComparer,
@@ -95,25 +94,36 @@ type Summary struct {
 // ErrCorrupt unless the table is a plain list of rows with ascending keys in [lo, hi). The table may come from another machine.
 func Walk(table, lo, hi []byte, f func(key, value []byte) error) (t Summary, err error) {
 	defer recoverDamage(&err)
-	// No I/O is involved, so every error of the reader means damage.
-	closeOrFail := func(c io.Closer) {
-		if cerr := c.Close(); err == nil && cerr != nil {
-			err = storeerr.Damage(cerr)
-		}
-	}
 	r, err := sstable.NewMemReader(table, sstable.ReaderOptions{Comparer: pebble.DefaultComparer})
 	if err != nil {
 		return t, storeerr.Damage(err)
 	}
-	defer closeOrFail(r)
+	defer func() {
+		if cerr := r.Close(); err == nil && cerr != nil {
+			err = storeerr.Damage(cerr)
+		}
+	}()
+	return walk(r, lo, hi, storeerr.Damage, f) // no I/O is involved, so every error of the reader means damage
+}
+
+// WalkFile is Walk for the table at path. It holds only a few blocks in memory.
+func WalkFile(fs vfs.FS, path string, lo, hi []byte, f func(key, value []byte) error) error {
+	return Read(fs, path, func(r *sstable.Reader) error {
+		_, err := walk(r, lo, hi, storeerr.FromPebble, f)
+		return err
+	})
+}
+
+// walk passes the errors of r through readError.
+func walk(r *sstable.Reader, lo, hi []byte, readError func(error) error, f func(key, value []byte) error) (t Summary, err error) {
 	if format, err := r.TableFormat(); err != nil {
-		return t, storeerr.Damage(err)
+		return t, readError(err)
 	} else if err := layout.CheckTableFormat(format); err != nil {
 		return t, err
 	}
 	props, err := r.ReadPropertiesBlock(context.Background(), nil)
 	if err != nil {
-		return t, storeerr.Damage(err)
+		return t, readError(err)
 	}
 	if props.NumDeletions+props.NumRangeDeletions+props.NumRangeKeys()+props.NumValueBlocks > 0 ||
 		r.Attributes.Has(sstable.AttributeBlobValues) {
@@ -131,15 +141,19 @@ func Walk(table, lo, hi []byte, f func(key, value []byte) error) (t Summary, err
 	opts.Env.Block.BufferPool = &pool
 	it, err := r.NewPointIter(context.Background(), opts)
 	if err != nil {
-		return t, storeerr.Damage(err)
+		return t, readError(err)
 	}
-	defer closeOrFail(it)
+	defer func() {
+		if cerr := it.Close(); err == nil && cerr != nil {
+			err = readError(cerr)
+		}
+	}()
 	for kv := it.First(); kv != nil; kv = it.Next() {
 		key := kv.K.UserKey
 		value, _, err := kv.Value(nil)
 		switch {
 		case err != nil:
-			return t, storeerr.Damage(err)
+			return t, readError(err)
 		case kv.Kind() != pebble.InternalKeyKindSet || kv.SeqNum() != 0:
 			return t, fmt.Errorf("key %x has the unexpected kind %s: %w", key, kv.Kind(), storeerr.ErrCorrupt)
 		case bytes.Compare(key, lo) < 0 || bytes.Compare(key, hi) >= 0:

@@ -36,19 +36,6 @@ func Unreadable(err error) bool {
 	return errors.Is(err, io.EOF) || storefs.BadSector(err)
 }
 
-// Validate verifies the checksum of every block of a table in memory. Unlike Pebble's own check it does not decompress the
-// blocks, which took 30 % of the time to build a chunk.
-func Validate(table []byte) (err error) {
-	defer recoverDamage(&err)
-	blocks, err := tableBlocks(vfs.NewMemFile(table))
-	for _, h := range blocks {
-		if !BlockIsIntact(table[h.Offset:][:h.Length+block.TrailerLen]) {
-			return fmt.Errorf("checksum mismatch in the block at byte %d: %w", h.Offset, storeerr.ErrCorrupt)
-		}
-	}
-	return err
-}
-
 // CheckFile verifies all blocks of a table or a blob file, including blocks without live rows. It fails with ErrCorrupt at the
 // first damaged block, and holds one block in memory at a time. If limit is not nil, it limits the bytes read per second.
 func CheckFile(ctx context.Context, fs vfs.FS, path string, limit *rate.Limiter) error {

@@ -13,7 +13,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"os"
 	"slices"
@@ -28,7 +27,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/freespace"
 )
 
@@ -36,8 +34,8 @@ const (
 	// DirName is the directory of the sets, inside the data directory.
 	DirName      = "ingest"
 	tableSetName = "%d-%x-%x-%d-%t" // shard, ID, version, number of tables, whether rows expire
-	// setTableBytes is the uncompressed size at which a table ends. Read holds one table in memory.
-	setTableBytes = 16 << 20
+	// checkedBytes is how many bytes of rows are written between two checks of the free space.
+	checkedBytes = 16 << 20
 )
 
 // Errors of Stage, and of Read and Ingest.
@@ -66,7 +64,7 @@ type stagedSet struct {
 type Store struct {
 	Dir      storefs.Dir
 	State    *lifecycle.State
-	Gate     *clusterversion.Gate
+	Tables   func() ingest.TableOptions
 	Quota    *ingest.Quota
 	Ingester *ingest.Ingester
 	Expiries ingest.Expiries
@@ -175,7 +173,7 @@ func noRoom(err error) error {
 }
 
 func (t *Store) newWriter(dir string) *ingest.Writer {
-	return &ingest.Writer{Dir: storefs.Dir{FS: t.Dir.FS, Path: dir}, Version: t.Gate.Active(), TableBytes: setTableBytes}
+	return &ingest.Writer{Dir: storefs.Dir{FS: t.Dir.FS, Path: dir}, Options: t.Tables()}
 }
 
 // write writes the tables of a set into dir.
@@ -185,15 +183,21 @@ func (t *Store) write(dir string, set TableSet, reservation *freespace.Reservati
 		return s, err
 	}
 	var stored []byte
+	var charged uint64        // the bytes that have been deducted from the reservation
+	unchecked := checkedBytes // of rows
 	err := fill(func(key, value []byte, expiresAt uint64) error {
 		if !layout.IsDataKey(key) {
 			return fmt.Errorf("stage %x: %w", key, storeerr.ErrInvalidKey)
 		}
-		if !w.InTable() {
-			if err := t.checkSpace(w, reservation); err != nil {
+		if unchecked >= checkedBytes {
+			written := max(w.Bytes(), charged) // an estimate, which may fall
+			reservation.Wrote(written - charged)
+			charged, unchecked = written, 0
+			if err := checkSpace(reservation); err != nil {
 				return err
 			}
 		}
+		unchecked += len(key) + len(value)
 		h := layout.ValueHeader{Version: set.Version, Expiry: expiresAt}
 		n := layout.ValueLen(h, len(value))
 		stored = slices.Grow(stored[:0], n)[:n]
@@ -201,19 +205,16 @@ func (t *Store) write(dir string, set TableSet, reservation *freespace.Reservati
 		s.expiring = s.expiring || expiresAt != 0
 		return w.Set(key, stored)
 	})
+	if err != nil {
+		w.Abort()
+		return s, err
+	}
 	s.tables = w.Tables
-	return s, errors.Join(err, w.EndTable())
+	return s, w.EndTable()
 }
 
-// checkSpace is called before each table. It deducts the previous table from the reservation, and checks that the rest still fits.
-func (t *Store) checkSpace(w *ingest.Writer, reservation *freespace.Reservation) error {
-	if n := len(w.Files); n > 0 {
-		info, err := t.Dir.Stat(w.Files[n-1])
-		if err != nil {
-			return err
-		}
-		reservation.Wrote(uint64(info.Size()))
-	}
+// checkSpace returns an error if the rest of a set does not fit on the disk.
+func checkSpace(reservation *freespace.Reservation) error {
 	if _, err := reservation.MayWrite(reservation.Left()); err == nil && reservation.Left() > 0 {
 		return nil
 	}
@@ -242,29 +243,26 @@ func (t *Store) Read(set TableSet, visit RowFunc) error {
 	if !ok {
 		return ErrNotStaged
 	}
-	var table bytes.Buffer
-	for i := range s.tables {
-		f, err := t.Dir.Open(t.tablePath(t.dirOf(s), i))
+	return t.walker(s)(func(key, stored []byte) error {
+		h, value, err := layout.DecodeValue(stored)
 		if err != nil {
-			return notStagedIfMissing(err)
-		}
-		table.Reset()
-		_, err = io.Copy(&table, f)
-		if err := errors.Join(err, f.Close()); err != nil {
 			return err
 		}
-		_, err = sst.Walk(table.Bytes(), []byte{layout.DataStart}, []byte{layout.DataEnd}, func(key, stored []byte) error {
-			h, value, err := layout.DecodeValue(stored)
+		return visit(key, value, h.Expiry)
+	})
+}
+
+// walker returns a function that passes the stored rows of a set to visit.
+func (t *Store) walker(s stagedSet) func(visit func(key, stored []byte) error) error {
+	return func(visit func(key, stored []byte) error) error {
+		for i := range s.tables {
+			err := sst.WalkFile(t.Dir.FS, t.tablePath(t.dirOf(s), i), []byte{layout.DataStart}, []byte{layout.DataEnd}, visit)
 			if err != nil {
-				return err
+				return notStagedIfMissing(err)
 			}
-			return visit(key, value, h.Expiry)
-		})
-		if err != nil {
-			return err
 		}
+		return nil
 	}
-	return nil
 }
 
 func notStagedIfMissing(err error) error {
@@ -284,7 +282,7 @@ func (t *Store) Ingest(set TableSet, lo, hi []byte, st *layout.AppliedState) err
 		// If the rows were indexed earlier, the sweeper's operations would raise the shard's timestamp above the set's version.
 		var entered ingest.StagedKeys
 		defer t.Expiries.Unstage(&entered)
-		if err := t.indexExpiries(set, &entered); err != nil {
+		if err := t.Expiries.Index(&entered, t.walker(s)); err != nil {
 			return err
 		}
 	}
@@ -305,27 +303,6 @@ func (t *Store) Ingest(set TableSet, lo, hi []byte, st *layout.AppliedState) err
 		return notStagedIfMissing(err)
 	}
 	return t.Ingester.Ingest(files, pebble.KeyRange{Start: bytes.Clone(lo), End: bytes.Clone(hi)})
-}
-
-// indexExpiries adds the rows of a set to the expiry index.
-func (t *Store) indexExpiries(set TableSet, entered *ingest.StagedKeys) error {
-	const batchBytes = 1 << 20
-	var entries []layout.Expiring
-	size := 0
-	err := t.Read(set, func(key, _ []byte, at uint64) (err error) {
-		if at != 0 {
-			entries, size = append(entries, layout.Expiring{Expiry: at, Key: bytes.Clone(key)}), size+layout.ExpiringFixedLen+len(key)
-		}
-		if size >= batchBytes {
-			err = t.Expiries.Stage(entered, entries)
-			entries, size = entries[:0], 0
-		}
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	return t.Expiries.Stage(entered, entries)
 }
 
 // Drop deletes the sets for which obsolete returns true. Has waits meanwhile, so it never reports a set that is about to be deleted.

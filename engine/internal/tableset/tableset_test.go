@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/enginetest"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/freespace"
@@ -23,7 +24,9 @@ func TestAStagedSetSurvivesACrashAndAFailedSetLeavesNothing(t *testing.T) {
 	load := func(fs vfs.FS) *Store {
 		s := &Store{
 			Dir: storefs.Dir{FS: fs, Path: "data"}, State: lifecycle.New(nil), Quota: &ingest.Quota{Limit: 1 << 20},
-			Gate: clusterversion.NewGate(clusterversion.Latest),
+			Tables: func() ingest.TableOptions {
+				return ingest.TableOptions{WriterOptions: sst.WriterOptions(clusterversion.Latest), FullBytes: 1 << 20}
+			},
 			Space: &freespace.Account{
 				Measure:  func() (uint64, uint64, uint64) { return free, 1 << 20, 0 },
 				Replaced: func() uint64 { return 0 },
