@@ -4,10 +4,15 @@ import (
 	"math"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
@@ -81,4 +86,68 @@ func TestMovedTablesAreSmallerOnlyOnASmallDisk(t *testing.T) {
 		}
 		mustClose(t, e)
 	}
+}
+
+// ingestSmallTables fills a store with tables of ten rows each, as a snapshot in small chunks did in release 0.7.0.
+func ingestSmallTables(t *testing.T, e *Engine, tables int) rowSet {
+	t.Helper()
+	s, w := rowSet{}, &ingest.Writer{Dir: storefs.Dir{FS: e.dir.FS, Path: e.dir.File(ingest.StagingDir)}, Options: e.ingestedTables()}
+	testutil.Must(t, w.Dir.MkdirAll(w.Dir.Path, 0o755))
+	for i := range 10 * tables {
+		s[i] = noise(i, 300)
+		h := ValueHeader{Version: 1}
+		testutil.Must(t, w.Set(userKey(i), enc(layout.ValueLen(h, 300), func(b []byte) { layout.PutValue(b, h, s[i]) })))
+		if i%10 == 9 {
+			testutil.Must(t, w.EndTable())
+		}
+	}
+	testutil.Must(t, e.ingester.Ingest(w.Files, pebble.KeyRange{Start: userKey(0), End: userKey(len(s))}))
+	return s
+}
+
+func TestSmallIngestedTablesAreMergedInTheBackgroundOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const tables = 60
+		o := upkeptOptions(t)
+		o.MemTableBytes = 64 << 10 // the tables are larger than what counts as a small flush
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		s := ingestSmallTables(t, e, tables)
+		time.Sleep(time.Minute)
+		merged := e.db.Metrics()
+		if files := len(dataTables(t, e)) + int(merged.BlobFiles.LiveCount); files > 4 {
+			t.Errorf("%d tables have become %d files", tables, files)
+		}
+		time.Sleep(10 * time.Minute)
+		if n := e.db.Metrics().Compact.Count - merged.Compact.Count; n > 0 {
+			t.Errorf("the idle store has made %d more compactions", n)
+		}
+		s.check(t, e, len(s))
+	})
+}
+
+func TestTheTablesOfRecordsFromManySnapshotsAreMerged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const shards = 12
+		src, o := newEngine(t), installedBy(testOptions(t, NewMemFS()), false)
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		var installed []ReplicaState
+		for i := range shards {
+			d := testDesc(base.ShardID(i+1), string(rune('a'+i)), string(rune('b'+i)))
+			commit(t, src, false, func(b *Batch) { b.CreateReplica(d, 1, 1, nil) })
+			v := mustView(t, src, d.Shard)
+			installed = append(installed, mustInstall(t, e, installOf(mustStage(t, e, metaOf(v), nil))))
+			closeView(t, v)
+		}
+		synctest.Wait()
+		before := e.db.Metrics().Total().TablesCount
+		testutil.Must(t, reclaimNow(t, e))
+		if after := e.db.Metrics().Total().TablesCount; before < 3*shards || after > 2 {
+			t.Errorf("%d snapshots have left %d tables, and a pass %d", shards, before, after)
+		}
+		for _, st := range installed {
+			checkInstalled(t, e, st, nil)
+		}
+	})
 }

@@ -32,6 +32,7 @@ type Table struct {
 	Level     int
 	LastLevel bool
 	Virtual   bool
+	Ingested  bool // it was not compacted since its ingestion; a flush of one key looks the same
 
 	Bytes      uint64                    // size of the table itself
 	ValueBytes uint64                    // size of its values in blob files
@@ -108,7 +109,8 @@ func pin(db *pebble.DB, only map[uint64]bool) (inv *Inventory, release func(), e
 				Range: Range{bytes.Clone(t.Smallest().UserKey), bytes.Clone(t.Largest().UserKey)},
 				ID:    uint64(t.TableNum), File: fmt.Sprintf("%s.sst", t.TableBacking.DiskFileNum),
 				Level: level, LastLevel: level == LastLevel, Virtual: t.Virtual,
-				Bytes: t.Size, ValueBytes: t.EstimatedReferenceSize(), FileBytes: t.TableBacking.Size,
+				Ingested: t.SmallestSeqNum == t.LargestSeqNum && t.LargestSeqNum != 0 && len(t.BlobReferences) == 0,
+				Bytes:    t.Size, ValueBytes: t.EstimatedReferenceSize(), FileBytes: t.TableBacking.Size,
 				Entries: t.Size/32 + 1, // a guess, until Pebble has loaded the statistics
 			}
 			if !t.Largest().IsExclusiveSentinel() { // the end of a range tombstone is exclusive already

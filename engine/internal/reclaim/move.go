@@ -44,6 +44,22 @@ func (r *Reclaimer) BeginIngest() (end func()) {
 
 // Move writes the rows of the given keys again. It skips rows that are deleted or cannot be read.
 func (r *Reclaimer) Move(ctx context.Context, keys [][]byte) error {
+	return r.writeUnlogged(ctx, func(b *pebble.Batch) error {
+		for _, key := range keys {
+			value, ok, err := layout.GetRecord(r.DB, key)
+			if ok && err == nil { // a damaged value is returned empty, with an error
+				err = b.Set(key, value, nil)
+			}
+			if err = r.Damage.ReadError(err); err != nil && !errors.Is(err, storeerr.ErrCorrupt) {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// writeUnlogged applies a batch that changes no row. Nothing is committed or ingested while fill runs.
+func (r *Reclaimer) writeUnlogged(ctx context.Context, fill func(*pebble.Batch) error) error {
 	for !r.ingests.TryLock() { // Lock would make new ingestions queue behind a slow ingestion
 		if !ctxutil.Sleep(ctx, movePause) {
 			return ctx.Err()
@@ -57,14 +73,8 @@ func (r *Reclaimer) Move(ctx context.Context, keys [][]byte) error {
 	}
 	b := r.DB.NewBatch()
 	defer b.Close()
-	for _, key := range keys {
-		value, ok, err := layout.GetRecord(r.DB, key)
-		if ok && err == nil { // a damaged value is returned empty, with an error
-			err = b.Set(key, value, nil)
-		}
-		if err = r.Damage.ReadError(err); err != nil && !errors.Is(err, storeerr.ErrCorrupt) {
-			return err
-		}
+	if err := fill(b); err != nil {
+		return err
 	}
 	return r.DB.Apply(b, pebble.NoSync)
 }

@@ -57,6 +57,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		},
 		UsedBytes:        func() uint64 { return 0 },
 		LogBytes:         func() uint64 { return 0 },
+		IngestedBytes:    func() uint64 { return 0 },
 		MostBlobFiles:    func() int64 { return 0 },
 		ViewsOpen:        func() bool { return false },
 		FlushesAreBehind: func() bool { return false },

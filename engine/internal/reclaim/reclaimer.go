@@ -104,8 +104,9 @@ type Config struct {
 	Reclaimed prometheus.Counter // in bytes
 
 	MemTableBytes, TableBytes int64
-	MostBlobFiles             func() int64 // from this number on, a store that only grows is not cut into stripes
-	FlushBytes                func() int64 // the size to which the memtable has grown
+	MostBlobFiles             func() int64  // from this number on, a store that only grows is not cut into stripes
+	FlushBytes                func() int64  // the size to which the memtable has grown
+	IngestedBytes             func() uint64 // the size of a full ingested table
 
 	Level     func() space.SpaceLevel // as of the last check of the disk
 	Space     *freespace.Account

@@ -241,23 +241,30 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 		return errUnsortable
 	}
 	inputs, bottom := inputsOf(inv, asked)
-	if r.Damage.TableIn(inv, bottom) != "" {
-		return errUnsortable
-	}
-	size := sizeOf(inputs)
-	if r.checkReaders(size, size) != nil || r.Space.Check(freespace.Deferrable, 2*size) != nil { // half is left to new writes
-		return errSortLater
+	if err := r.checkSort(inv, bottom, sizeOf(inputs)); err != nil {
+		return err
 	}
 	r.deferrable.Add(1)
 	defer r.deferrable.Add(-1)
 	r.Rewrites.setSorted(bottom.Hull(keys))
 	defer r.Rewrites.setSorted(lsm.Range{})
-	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs || r.isSmallTable(t) })
+	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs || r.isSmallTable(t) || r.isSmallIngested(t) })
 	r.noteCompacted(asked)
 	if err != nil && ctx.Err() == nil {
 		r.lines.Log(r.Events, slog.LevelWarn, "cannot copy values into key order", err)
 	}
 	return err
+}
+
+// checkSort returns an error unless a compaction may rewrite a range, and with it so many bytes.
+func (r *Reclaimer) checkSort(inv *lsm.Inventory, keys lsm.Range, size uint64) error {
+	if r.Damage.TableIn(inv, keys) != "" {
+		return errUnsortable
+	}
+	if r.checkReaders(size, size) != nil || r.Space.Check(freespace.Deferrable, 2*size) != nil { // half is left to new writes
+		return errSortLater
+	}
+	return nil
 }
 
 // stripe has what a repack would copy and delete, in uncompressed bytes of values.

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
 )
@@ -16,6 +18,9 @@ import (
 // leaves one blob file for each table, and full tables. A file that several regions share counts for each in part. Those that are
 // sorted pass their part on to the others.
 //
+// Ingestions leave small tables too. Releases up to 0.7.0 made a table of each chunk of a Raft snapshot, and a small shard still fills only
+// part of one. Runs of such tables are sorted in the same way. Each installed snapshot also adds a few tiny tables to the local space.
+//
 // Sorting does not always help. Files end at the edges of the stripes, so a region whose stripes have been emptied stays crowded.
 // Each merge asks for another pass, so an idle store would merge for ever. After a merge without gain, the Reclaimer therefore waits
 // for more small files.
@@ -26,6 +31,9 @@ const (
 	copiedPerFlush = 8
 	// leastMerged is the number of small files that is worth a flush and a compaction.
 	leastMerged = 16
+	// smallPerFull is how many times larger than a small ingested table a full one is. A run needs at least so many small tables, and is
+	// merged in steps of so many full tables.
+	smallPerFull = 4
 )
 
 // isSmall takes the uncompressed size of values, so that a load does not seem slow because it compresses well.
@@ -37,6 +45,46 @@ func (r *Reclaimer) isSmallTable(t *lsm.Table) bool {
 		bytes += size
 	}
 	return r.isSmall(bytes)
+}
+
+func (r *Reclaimer) isSmallIngested(t *lsm.Table) bool {
+	return t.Ingested && t.Bytes < r.IngestedBytes()/smallPerFull
+}
+
+// isCrowded reports whether the small files of a region are worth copying all of its bytes.
+func (r *Reclaimer) isCrowded(g region) bool {
+	return g.smallFiles >= max(leastMerged, g.bytes/float64(r.FlushBytes()/copiedPerFlush))
+}
+
+// ingestedRuns returns the runs of small ingested tables of data that are worth merging.
+func (r *Reclaimer) ingestedRuns(inv *lsm.Inventory) []region {
+	runs := []region{{}}
+	for _, t := range lastLevelIn(inv, allData()) {
+		run, small := &runs[len(runs)-1], r.isSmallIngested(&t)
+		if small {
+			run.Range = run.Hull(t.Range)
+			run.bytes += float64(t.Bytes)
+			run.smallFiles++
+		}
+		if run.smallFiles > 0 && (!small || run.bytes >= float64(smallPerFull*r.IngestedBytes())) {
+			runs = append(runs, region{})
+		}
+	}
+	return slices.DeleteFunc(runs, func(run region) bool { return run.smallFiles < smallPerFull })
+}
+
+// localRegion returns the local space as one region. Only ingested tables count as small, because Pebble merges those of flushes.
+func (r *Reclaimer) localRegion(inv *lsm.Inventory) region {
+	g := region{Range: lsm.Range{Lo: []byte{layout.SpaceLocal}, Hi: []byte{layout.DataStart}}}
+	for i := range inv.Tables {
+		if t := &inv.Tables[i]; g.Contains(t.Range) {
+			g.bytes += float64(t.Bytes)
+			if t.Level > 0 && r.isSmallIngested(t) {
+				g.smallFiles++
+			}
+		}
+	}
+	return g
 }
 
 // crowdedRegions returns the regions of data whose small files are worth merging.
@@ -65,10 +113,7 @@ func (r *Reclaimer) crowdedRegions(inv *lsm.Inventory) []region {
 		}
 		return files
 	})
-	perFile := float64(r.FlushBytes() / copiedPerFlush)
-	return slices.DeleteFunc(regions, func(g region) bool {
-		return !layout.IsDataKey(g.Lo) || g.smallFiles < max(leastMerged, g.bytes/perFile)
-	})
+	return slices.DeleteFunc(regions, func(g region) bool { return !layout.IsDataKey(g.Lo) || !r.isCrowded(g) })
 }
 
 func (r *Reclaimer) countFiles() uint64 {
@@ -86,13 +131,20 @@ func (r *Reclaimer) mergeNewFiles(ctx context.Context) {
 	}
 }
 
-// mergeFiles sorts the crowded regions, and reports whether it has sorted any. If repacks is set, they get their turns in between.
-func (r *Reclaimer) mergeFiles(ctx context.Context, repacks bool) (merged bool) {
+// mergeFiles sorts the crowded regions, and reports whether it has sorted any. Merging a terabyte takes hours. So if shares is set,
+// repacks get their turns in between, and mergeFiles stops when a pass may be due. The next tick continues.
+func (r *Reclaimer) mergeFiles(ctx context.Context, shares bool) (merged bool) {
 	if !r.maySort(ctx) {
 		r.loop.files = 0 // the next tick tries again
 		return false
 	}
-	defer func() { r.loop.files = r.countFiles() }()
+	began, paused := r.State.Now(), false
+	defer func() {
+		r.loop.files = 0
+		if !paused {
+			r.loop.files = r.countFiles()
+		}
+	}()
 	crowded, small := r.findCrowded()
 	r.loop.unmergeable = min(r.loop.unmergeable, small)
 	if small < r.loop.unmergeable+leastMerged {
@@ -102,7 +154,15 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, repacks bool) (merged bool) 
 	// Tables that reach the last level with nothing below them keep their files. The second round finds them there.
 	for round := 0; round < 2 && len(crowded) > 0; round++ {
 		for _, g := range crowded {
-			switch err := r.sortStep(ctx, g.Range); {
+			paused = !r.maySort(ctx) || shares && r.State.Now()-began > MaxInterval
+			if paused {
+				return merged
+			}
+			merge := r.sortStep
+			if !layout.IsDataKey(g.Lo) {
+				merge = r.mergeLocal
+			}
+			switch err := merge(ctx, g.Range); {
 			case errors.Is(err, errBusy):
 				return merged
 			case err != nil:
@@ -111,7 +171,7 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, repacks bool) (merged bool) 
 				merged = true
 				r.NoteWrite() // the old copies in larger files are garbage now
 			}
-			if repacks {
+			if shares {
 				r.Repack(ctx)
 			}
 		}
@@ -123,13 +183,37 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, repacks bool) (merged bool) 
 	return merged
 }
 
+// mergeLocal merges all tables of the local space, which is the range keys. Its records cannot be moved, because newer ones may be outside
+// of Pebble. Instead, it deletes a key that never exists at each end. A compaction of those tombstones takes all tables between them.
+func (r *Reclaimer) mergeLocal(ctx context.Context, keys lsm.Range) error {
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		return err
+	}
+	inputs, bottom := inputsOf(inv, keys)
+	if err := r.checkSort(inv, bottom, sizeOf(inputs)); err != nil {
+		return err
+	}
+	r.deferrable.Add(1)
+	defer r.deferrable.Add(-1)
+	first, last := []byte{layout.SpaceLocal, 0}, []byte{layout.SpaceLocal, 0xff}
+	err = r.writeUnlogged(ctx, func(b *pebble.Batch) error { return errors.Join(b.Delete(first, nil), b.Delete(last, nil)) })
+	if err != nil {
+		return err
+	}
+	return r.Compact(ctx, lsm.Range{Lo: first, Hi: last})
+}
+
 // findCrowded returns the crowded regions and the number of their small files. It finds none if the tables cannot be listed.
 func (r *Reclaimer) findCrowded() (crowded []region, small float64) {
 	inv, err := lsm.Take(r.DB)
 	if err != nil {
 		return nil, 0
 	}
-	crowded = r.crowdedRegions(inv)
+	crowded = append(r.crowdedRegions(inv), r.ingestedRuns(inv)...)
+	if local := r.localRegion(inv); r.isCrowded(local) {
+		crowded = append(crowded, local)
+	}
 	for i := range crowded {
 		small += crowded[i].smallFiles
 	}
