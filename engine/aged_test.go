@@ -6,6 +6,8 @@ import (
 	"testing/synctest"
 
 	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // withLoadedStore runs a test on a store that was loaded out of order with so many memtables, and then checks all rows. It makes
@@ -67,13 +69,29 @@ func TestOverwritesKeepGarbageBoundedWithoutAPassAcrossRestarts(t *testing.T) {
 	})
 }
 
-func TestARepackWaitsForViewsAndFreeSpace(t *testing.T) {
+// openView opens a view of some keys below those of the rows. It keeps all files of the store.
+func (s *ycsbStore) openView() *MultiView {
+	return testutil.Result(s.e.OpenMultiView([]*base.Descriptor{testDesc(1, "a", "b")}))(s.t)
+}
+
+func TestRepacksGoOnDuringAView(t *testing.T) {
 	withLoadedStore(t, 10, func(t *testing.T, s *ycsbStore) {
-		r := s.e.reclaimer
-		viewsOpen := r.ViewsOpen
-		r.ViewsOpen = func() bool { return true }
+		v := s.openView()
+		defer v.Close()
+		s.e.reclaimer.MemTableBytes /= 4 // the ratios of garbage apply to the live values
+		s.overwrite(s.rows)
+		if s.copiedBytes() == 0 {
+			t.Error("nothing was repacked")
+		}
+	})
+}
+
+func TestARepackWaitsForFreeSpaceAndForAViewThatItWouldEnd(t *testing.T) {
+	withLoadedStore(t, 10, func(t *testing.T, s *ycsbStore) {
+		r, v := s.e.reclaimer, s.openView()
+		r.ViewsMayKeep = func() uint64 { return 10 << 10 }
 		s.overwrite(3 * s.rows)
-		r.ViewsOpen = viewsOpen
+		testutil.Must(t, v.Close())
 		_, _, low, _ := s.e.Space()
 		s.e.opts.FS.SetFree(low + 1000)
 		s.overwrite(s.rows / 4)

@@ -1,9 +1,11 @@
 package engine
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -261,3 +263,8 @@ func (e *Engine) GiveUpOnSpace() { e.state.GiveUpOnSpace() }
 
 // DiskCapacity returns the size of the store's file system in bytes, or 0 if it is unknown.
 func (e *Engine) DiskCapacity() uint64 { return e.space.DiskCapacity() }
+
+// ViewDiskLimit returns Options.ViewDiskBytes, or its default. That is unlimited if the size of the disk is unknown.
+func (e *Engine) ViewDiskLimit() uint64 {
+	return cmp.Or(e.opts.ViewDiskBytes, e.DiskCapacity()/4, math.MaxUint64)
+}

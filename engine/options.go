@@ -71,6 +71,9 @@ type Options struct {
 	StagingBytes int64
 	// KeptChangesBytes bounds the segments of the write-ahead log that are kept only for an archive; default a tenth of the disk.
 	KeptChangesBytes uint64
+	// ViewDiskBytes is the size of the replaced files at which the owner of a view ends it; default a quarter of the disk. Repacks
+	// stay below half of it.
+	ViewDiskBytes uint64
 	// DiskSlow is how long a write or sync may take before it is reported as slow; default 2 s. Not used in memory.
 	DiskSlow time.Duration
 	// ScrubInterval is the time in which all tables and blob files are read once to find damage; default 24 h. Negative: never.

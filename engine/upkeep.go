@@ -55,7 +55,7 @@ func (e *Engine) assembleUpkeep() {
 		FlushBytes:    func() int64 { now, _ := e.sizes.MemTableBytes(); return now },
 		IngestedBytes: e.ingestedTableBytes,
 		Governor:      o.Governor,
-		Space:         e.account, ReadersMayKeep: e.pins.Allowance,
+		Space:         e.account, ReadersMayKeep: e.pins.Allowance, ViewsMayKeep: e.ViewDiskLimit,
 		ViewsOpen: func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
 		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },

@@ -149,8 +149,8 @@ func New(cfg Config) (_ *Node, err error) {
 		Dir: cfg.DataDir, FS: cfg.FS, KeyFile: s.StoreKeyFile, Gate: n.gate, OpenFiles: n.files.tables, Compression: s.Compression,
 		CacheBytes: s.CacheBytes, MemTableBytes: s.MemTableBytes, EntryCacheBytes: s.EntryCacheBytes, RowCacheBytes: s.RowCacheBytes,
 		MaxCacheBytes: s.MaxCacheBytes, MaxMemTableBytes: s.MaxMemTableBytes, MaxCompactions: s.MaxCompactions,
-		KeptChangesBytes: s.ArchiveDiskBytes,
-		StagingBytes:     s.StagingBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
+		KeptChangesBytes: s.ArchiveDiskBytes, ViewDiskBytes: s.ViewDiskBytes,
+		StagingBytes: s.StagingBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
 		ReserveBytes: s.ReserveBytes, ScrubInterval: s.ScrubInterval, OnCorrupt: n.corrupt, Fatal: cfg.Fatal,
 		Governor: n.governor, Logger: n.log, Registerer: n.reg,
 	})

@@ -3,7 +3,6 @@ package changelog
 import (
 	"cmp"
 	"maps"
-	"math"
 	"slices"
 	"time"
 
@@ -111,7 +110,7 @@ func (c *Charge) at(total uint64) uint64 { return min(c.Bytes+total-min(total, c
 
 // DiskLimit returns the most that a pin may be charged with.
 func (l *Log) DiskLimit() uint64 {
-	return cmp.Or(l.cfg.DiskLimit, l.cfg.Engine.DiskCapacity()/4, math.MaxUint64)
+	return cmp.Or(l.cfg.DiskLimit, l.cfg.Engine.ViewDiskLimit())
 }
 
 // Charge updates the account of a view with the present Engine.KeptBytes, and reports whether the view must end.

@@ -60,6 +60,7 @@ func newReclaimer(t *testing.T) *Reclaimer {
 		IngestedBytes:    func() uint64 { return 0 },
 		MostBlobFiles:    func() int64 { return 0 },
 		ViewsOpen:        func() bool { return false },
+		ViewsMayKeep:     func() uint64 { return 0 },
 		FlushesAreBehind: func() bool { return false },
 		ReadersMayKeep:   func() uint64 { return 0 },
 	})

@@ -112,6 +112,8 @@ type Config struct {
 	Space     *freespace.Account
 	UsedBytes func() uint64 // the size of the store
 	ViewsOpen func() bool
+	// ViewsMayKeep returns the size of the replaced files at which a backup or another view is ended.
+	ViewsMayKeep func() uint64
 	// ReadersMayKeep returns the size of the replaced files at which an open reader is ended, or 0 if there is no reader.
 	ReadersMayKeep func() uint64
 	Governor       *governor.Governor
@@ -333,7 +335,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 func (r *Reclaimer) overdue() bool {
 	u := r.usageOf(r.DB.Metrics())
 	written := float64(u.flushed-max(r.loop.flushed, r.repacker.ended)) * u.expansion
-	return u.garbage > overdueFrom*u.scale && written > u.scale/4 && !r.ViewsOpen()
+	return u.garbage > overdueFrom*u.scale && written > u.scale/4 && r.viewRoom() > 0
 }
 
 // room returns the free space above the low threshold.

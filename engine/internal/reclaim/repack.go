@@ -1,10 +1,10 @@
 package reclaim
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"slices"
 	"sync/atomic"
 
@@ -149,10 +149,21 @@ func (r *Reclaimer) Repack(ctx context.Context) bool {
 	return false
 }
 
-// maySort reports whether values may be copied outside of a pass. A view would keep the old files.
+// maySort reports whether values may be copied outside of a pass.
 func (r *Reclaimer) maySort(ctx context.Context) bool {
-	return ctx.Err() == nil && r.Level() == space.SpaceOK && !r.ViewsOpen() && !r.Damage.HasDamagedBlobs() &&
+	return ctx.Err() == nil && r.Level() == space.SpaceOK && r.viewRoom() > 0 && !r.Damage.HasDamagedBlobs() &&
 		r.Status().Step != ReclaimWaiting
+}
+
+// viewRoom returns how many more bytes of files may be replaced for the open views to keep. A store that sends Raft snapshots or takes a
+// backup has views for hours, so repacks cannot wait for them to close. But a view keeps the old files, and a repack then takes space
+// instead of freeing it. So the kept files may reach only half of the space above the margin, and half of the limit that ends a view.
+func (r *Reclaimer) viewRoom() uint64 {
+	if !r.ViewsOpen() {
+		return math.MaxUint64
+	}
+	most := min(r.Space.Room(freespace.Optional), r.ViewsMayKeep()) / 2
+	return most - min(most, r.Space.Replaced())
 }
 
 // repackBest finishes an interrupted repack or else repacks the stripe that gains most, and reports whether it has done so.
@@ -161,54 +172,56 @@ func (r *Reclaimer) repackBest(ctx context.Context, u usage) bool {
 	if !r.maySort(ctx) {
 		return false
 	}
-	inv, err := lsm.Take(r.DB)
-	if err != nil {
-		return false
-	}
 	if s.left.Hi == nil {
-		most := min(largestStripe*u.scale, float64(r.room()+r.Space.Replaced())/2*u.expansion)
-		for _, c := range s.edges.survey(inv, u.hiding) {
-			if c.live <= most && c.gain() >= max(leastGain, s.left.gain()) {
-				s.left = c
-			}
-		}
+		s.left = r.bestStripe(u)
 	}
-	if s.left.Hi == nil || !r.repackLeft(ctx, inv) {
+	if s.left.Hi == nil || !r.repackLeft(ctx, u) {
 		s.credit = min(s.credit, -mostCredit*u.scale) // listing all tables is too costly to repeat after each flush
 		return false
 	}
-	freed := max(s.left.own, 0) / u.expansion
+	freed := max(s.left.own-s.left.live, 0) / u.expansion
 	r.Reclaimed.Add(freed)
 	s.freed += freed
 	s.left, s.repacked, s.ended = stripe{}, true, r.usageOf(r.DB.Metrics()).flushed
 	return true
 }
 
-// repackLeft sorts repacker.left in steps, and reports whether it has reached the end. Each step subtracts its share of the live
-// values from the credit and from the stripe, whose own bytes are thus only the garbage in the end.
-func (r *Reclaimer) repackLeft(ctx context.Context, inv *lsm.Inventory) bool {
+// bestStripe returns the stripe that gains most, with its steps. Hi is nil if no stripe is worth a repack and fits on the disk.
+func (r *Reclaimer) bestStripe(u usage) (best stripe) {
+	inv, err := lsm.Take(r.DB)
+	if err != nil {
+		return best
+	}
+	mostCopied := min(largestStripe*u.scale, float64(r.room()+r.Space.Replaced())/2*u.expansion)
+	mostReplaced := float64(r.viewRoom()) * u.expansion
+	for _, c := range r.repacker.edges.survey(inv, u.hiding) {
+		if c.live <= mostCopied && c.own <= mostReplaced && c.gain() >= max(leastGain, best.gain()) {
+			best = c
+		}
+	}
+	if best.Hi != nil {
+		best.divide(lastLevelIn(inv, best.Range), uint64(stepMemTables*r.FlushBytes()))
+	}
+	return best
+}
+
+// repackLeft sorts the remaining steps of repacker.left, and reports whether it has done all. Each step is charged to the credit.
+func (r *Reclaimer) repackLeft(ctx context.Context, u usage) bool {
 	s := &r.repacker
 	s.credit = max(s.credit, 0)
-	for tables := lastLevelIn(inv, s.left.Range); !bytes.Equal(s.left.Lo, s.left.Hi); {
-		n := min(len(tables), 1)
-		for n < len(tables) && sizeOf(tables[:n+1]) <= uint64(stepMemTables*r.FlushBytes()) {
-			n++
+	for len(s.left.steps) > 0 {
+		if s.left.own/u.expansion > float64(r.viewRoom()) { // the last step replaces all blob files of the stripe at once
+			return false
 		}
-		step, copied := s.left.Range, s.left.live
-		if n < len(tables) {
-			step.Hi = tables[n].Lo
-			copied *= float64(sizeOf(tables[:n])) / float64(max(sizeOf(tables), 1))
-		}
-		if err := r.sortStep(ctx, step); err != nil {
+		next := s.left.steps[0]
+		if err := r.sortStep(ctx, next.Range); err != nil {
 			if !errors.Is(err, errSortLater) && !errors.Is(err, errBusy) {
 				s.left = stripe{}
 			}
 			return false
 		}
-		s.credit -= copied
-		s.left.live -= copied
-		s.left.own -= copied
-		s.left.Lo, tables = step.Hi, tables[n:]
+		s.credit -= next.live
+		s.left.steps = s.left.steps[1:]
 	}
 	return true
 }
@@ -261,7 +274,8 @@ func (r *Reclaimer) checkSort(inv *lsm.Inventory, keys lsm.Range, size uint64) e
 	if r.Damage.TableIn(inv, keys) != "" {
 		return errUnsortable
 	}
-	if r.checkReaders(size, size) != nil || r.Space.Check(freespace.Deferrable, 2*size) != nil { // half is left to new writes
+	fits := size <= r.viewRoom() && r.checkReaders(size, size) == nil
+	if !fits || r.Space.Check(freespace.Deferrable, 2*size) != nil { // half is left to new writes
 		return errSortLater
 	}
 	return nil
@@ -273,6 +287,30 @@ type stripe struct {
 	live float64
 	own  float64 // the blob files to which no other stripe refers
 	rest float64 // the tables themselves, which a repack copies too
+
+	steps []step // still to be sorted, in key order
+}
+
+// step is the part of a stripe that one compaction sorts.
+type step struct {
+	lsm.Range
+	live float64
+}
+
+// divide plans steps of at most stepBytes, or of one table. tables are those of the stripe in the last level.
+func (s *stripe) divide(tables []lsm.Table, stepBytes uint64) {
+	livePerByte := s.live / float64(max(sizeOf(tables), 1))
+	rest, size := step{s.Range, s.live}, uint64(0)
+	for i := range tables {
+		next := sizeOf(tables[i : i+1])
+		if size > 0 && size+next > stepBytes {
+			done := step{lsm.Range{Lo: rest.Lo, Hi: tables[i].Lo}, livePerByte * float64(size)}
+			s.steps = append(s.steps, done)
+			rest.Lo, rest.live, size = done.Hi, rest.live-done.live, 0
+		}
+		size += next
+	}
+	s.steps = append(s.steps, rest)
 }
 
 func (s stripe) gain() float64 { return (s.own - s.live) / max(s.live+s.rest, 1) }
