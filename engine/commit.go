@@ -8,6 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/wal"
 )
 
@@ -123,6 +124,9 @@ func (e *Engine) insert(w *batch.Writes) error {
 	for _, r := range w.Expired {
 		r.At = e.state.Now()
 		e.expired.Note(r)
+	}
+	for _, d := range w.Removed {
+		e.reclaimer.NoteRemoval(lsm.Range{Lo: d.Start, Hi: d.End})
 	}
 	e.expiries.Committed(w.Earliest)
 	e.reclaimer.NoteWrite()

@@ -3,6 +3,7 @@ package engine
 import (
 	"bytes"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -14,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/reclaim"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // upkeptOptions are those of a small store that reclaims, repairs and scrubs by itself. Its tests run in virtual time.
@@ -387,5 +389,36 @@ func TestPassesEndWhereGarbageCannotBeDropped(t *testing.T) {
 		if after := e.FlushEpoch(); after != before {
 			t.Errorf("an idle store has made %d flushes", after.Now-before.Now)
 		}
+	})
+}
+
+func TestSpaceReturnsWhenASixthOfTheReplicasHasLeft(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const shards, shardRows, valueBytes = 24, 40, 2000
+		o, s := upkeptOptions(t), rowSet{}
+		o.MemTableBytes = 1 << 20 // too large for stripes, so each blob file has values of all shards
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		s.write(t, e, shards*shardRows, always(valueBytes))
+		settleTables(t, e)
+		time.Sleep(time.Minute)
+		before, live := storedBytes(t, o.FS), s.bytes()
+		for shard := 1; shard < shards; shard += 6 {
+			if n := e.db.Metrics().Compact.BlobFileRewriteCount; n > 0 {
+				t.Errorf("%d blob files were rewritten while replicas were still leaving", n)
+			}
+			d := testDesc(base.ShardID(shard), "a", "b")
+			d.Start, d.End = userKey(shard*shardRows), userKey((shard+1)*shardRows)
+			commit(t, e, true, func(b *Batch) {
+				b.RemoveReplica(Removal{Shard: d.Shard, Mark: ReplicaMark{NextReplicaID: 4}, Desc: d})
+			})
+			maps.DeleteFunc(s, func(row int, _ []byte) bool { return row/shardRows == shard })
+			time.Sleep(time.Minute)
+		}
+		time.Sleep(5 * time.Minute)
+		if freed, left := before-storedBytes(t, o.FS), live-s.bytes(); freed < left*8/10 {
+			t.Errorf("%d bytes have left, and %d were freed", left, freed)
+		}
+		s.check(t, e, shards*shardRows)
 	})
 }

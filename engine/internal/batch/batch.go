@@ -69,7 +69,7 @@ func (b *Batch) Err() error { return b.w.Err }
 // Reset empties the batch for its next use and keeps its memory, up to 8 MiB.
 func (b *Batch) Reset() {
 	b.w.Err, b.w.Deleted, b.w.Expired, b.w.Earliest = nil, 0, nil, 0
-	b.w.DeletesRange, b.w.HasRoom = false, false
+	b.w.Removed, b.w.DeletesRange, b.w.HasRoom = nil, false, false
 	b.w.Late, b.w.LateCount, b.w.Direct = b.w.Late[:0], 0, b.w.Direct[:0]
 	if cap(b.w.Late) > batchRetainedBytes/8 {
 		b.w.Late = nil

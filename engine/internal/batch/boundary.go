@@ -188,6 +188,7 @@ func (b *Batch) RemoveReplica(r Removal) {
 	if r.Desc != nil {
 		b.w.DeleteRange(r.Desc.Start, r.Desc.End)
 		b.w.ClearRequests(r.Desc.Start, r.Desc.End)
+		b.w.Removed = append(b.w.Removed, r.Desc)
 	}
 	b.SetMark(r.Shard, r.Mark)
 }

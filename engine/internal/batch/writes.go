@@ -19,15 +19,16 @@ import (
 type Writes struct {
 	pool *Pool
 
-	Keys     *pebble.Batch    // the writes to Pebble; nil until the first one
-	Err      error            // the first invalid write
-	Changed  rowcache.Changes // the rows that the commit must drop from the row cache
-	Deleted  int              // how many rows are deleted
-	Expired  []ExpiredRange   // the rows among them that have expired
-	Earliest uint64           // the earliest expiry added to the expiry index; 0 if none
-	LogOps   []LogOp          // changes of Raft logs, which take effect after all other writes
-	LogBytes int              // the size of the entries in LogOps, including the keys that they would have in Pebble
-	Refs     []ValueRef       // in ascending order of position
+	Keys     *pebble.Batch      // the writes to Pebble; nil until the first one
+	Err      error              // the first invalid write
+	Changed  rowcache.Changes   // the rows that the commit must drop from the row cache
+	Deleted  int                // how many rows are deleted
+	Expired  []ExpiredRange     // the rows among them that have expired
+	Removed  []*base.Descriptor // the replicas whose rows are deleted
+	Earliest uint64             // the earliest expiry added to the expiry index; 0 if none
+	LogOps   []LogOp            // changes of Raft logs, which take effect after all other writes
+	LogBytes int                // the size of the entries in LogOps, including the keys that they would have in Pebble
+	Refs     []ValueRef         // in ascending order of position
 
 	// A batch has either late records or direct ones, so the order of its writes to one record is kept.
 	Late      late.List      // applied states and session records that are logged with Keys, and enter the memtable later

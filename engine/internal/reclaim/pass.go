@@ -39,9 +39,10 @@ type pass struct {
 	*Reclaimer
 	tolerance  tolerance
 	requested  bool
-	repacks    bool // heavy overwrites have ended, so the pass first repacks all stripes that are worth it
-	yields     bool // space is not pressing, so it pauses during a census if the governor says so
-	shortenLog bool // few writes are expected, so the segments of the write-ahead log are freed too
+	departed   uint64 // bytes of removed replicas, which the pass frees whatever its tolerance
+	repacks    bool   // heavy overwrites have ended, so the pass first repacks all stripes that are worth it
+	yields     bool   // space is not pressing, so it pauses during a census if the governor says so
+	shortenLog bool   // few writes are expected, so the segments of the write-ahead log are freed too
 
 	regions   []region // still to be measured; if empty at the start, the pass lists all regions
 	resumed   []region // left by earlier passes; measured too if this pass cannot finish its own regions
@@ -84,6 +85,7 @@ func (p *pass) run(ctx context.Context) error {
 		p.tolerance.budget += p.scanned
 		err = errors.Join(err, p.compactRegions(ctx))
 	}
+	p.tolerateLessAfterDepartures()
 	rewriteErr := p.rewriteValues(ctx)
 	merged := p.mergeFiles(ctx, !p.requested) // after the rewrites, which make files small
 	if merged && p.requested && rewriteErr == nil {
@@ -220,7 +222,11 @@ func (p *pass) checkCompact(ctx context.Context, inv *lsm.Inventory, r lsm.Range
 }
 
 func (p *pass) tooMuch(c census) bool {
-	return c.dead > p.tolerance.bytes && float64(c.dead) > p.tolerance.keys*float64(c.live)
+	tolerated := p.tolerance.keys
+	if p.departed > 0 && c.deletesRange { // a removed replica may be a small part of its region
+		tolerated = min(tolerated, leftAfterDepartures)
+	}
+	return c.dead > p.tolerance.bytes && float64(c.dead) > tolerated*float64(c.live)
 }
 
 // excessValues returns how many bytes of garbage must be dropped from the blob files, and the size of all blob files.
@@ -252,6 +258,9 @@ func (p *pass) rewriteValues(ctx context.Context) error {
 		return err
 	}
 	for last, active := total, p.State.Now(); ; {
+		if p.departed > 0 && !p.requested && p.Repack(ctx) { // rewriting all files of a large store takes hours
+			active = p.State.Now()
+		}
 		running, allowed, err := p.Rewrites.state()
 		excess, _ := p.excessValues()
 		p.progress(ReclaimValues, total-min(excess, total), total)

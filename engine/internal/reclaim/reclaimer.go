@@ -9,7 +9,8 @@
 //	Files   It waits until Pebble has deleted the old files.
 //
 // Between passes, repacks bound the garbage that overwrites leave in blob files (repack.go), values that are often
-// scanned are copied into key order (scanned.go), and small files are merged (smallfiles.go).
+// scanned are copied into key order (scanned.go), and small files are merged (smallfiles.go). After many replicas have left,
+// one pass tolerates less garbage (departures.go).
 //
 // The Reclaimer keeps only the edges of its stripes on disk. It makes one pass after each start, and further passes only after writes.
 package reclaim
@@ -143,6 +144,7 @@ type Reclaimer struct {
 	budget     uint64 // censusBudget; tests lower it
 	repacker   repacker
 	scans      scans
+	departures departures
 
 	mu struct {
 		sync.Mutex
@@ -256,14 +258,15 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	if r.written.Swap(false) {
 		l.changed, l.wrote = true, now
 	}
-	l.changed = l.changed || level > l.level
+	departed := r.departures.due(now, r.UsedBytes)
+	l.changed = l.changed || level > l.level || departed > 0
 	l.level = level
 	// Overwrites can use up the free space long before MaxInterval has passed.
 	room := r.room()
 	l.room = max(l.room, room)
 	pressed := level != space.SpaceOK || room < l.room/4*3
 	r.deleteReleasedFiles()
-	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
+	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest(), departed: departed}
 	quiet := now-l.wrote >= quietTime
 	p.yields = !pressed
 	switch {
@@ -282,6 +285,9 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	if r.repacker.repacked && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
 		// The repacks are about to drop ordinary amounts of garbage anyway.
 		p.tolerance.keys, p.tolerance.values = usualGarbage, usualGarbage/(1+usualGarbage)
+	}
+	if departed > 0 {
+		p.tolerance.budget = 0 // values can be freed only when no table refers to them
 	}
 	p.repacks = r.repacker.repacked && quiet && !p.requested
 	if !l.changed && !p.requested {
@@ -303,6 +309,9 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	err := p.run(ctx)
 	if p.requested && errors.Is(err, errReadersKeepFiles) && p.awaitReaders(ctx) {
 		err = p.run(ctx)
+	}
+	if !errors.Is(err, errBusy) && !errors.Is(err, errViewsKeepFiles) && !errors.Is(err, errReadersKeepFiles) {
+		r.departures.forget(departed)
 	}
 	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
 	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions

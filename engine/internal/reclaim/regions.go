@@ -95,9 +95,10 @@ func wastesFile(t *lsm.Table, share float64) bool {
 
 // census is the content of a range, in uncompressed bytes of keys and values.
 type census struct {
-	entries    uint64 // live or not
-	live, dead uint64
-	inline     uint64 // of the live bytes, those that a compaction has to copy
+	entries      uint64 // live or not
+	live, dead   uint64
+	inline       uint64 // of the live bytes, those that a compaction has to copy
+	deletesRange bool
 }
 
 // censusStep is the number of rows after which a census may pause. They take about a millisecond.
@@ -119,6 +120,7 @@ func (p *pass) takeCensus(ctx context.Context, inv *lsm.Inventory, r lsm.Range) 
 		for _, n := range all.Accumulated.KindsCount {
 			c.entries += uint64(n)
 		}
+		c.deletesRange = c.deletesRange || all.Accumulated.KindsCount[pebble.InternalKeyKindRangeDelete] > 0
 		scanned += all.BytesRead
 		rest.Lo = end
 		if p.yields {
