@@ -28,6 +28,8 @@ var (
 	agedGB     = flag.Int64("aged.gb", 2, "BenchmarkAgedStore stands for so many GB of values")
 	agedRounds = flag.Int("aged.rounds", 3, "BenchmarkAgedStore makes so many updates for each row")
 
+	agedFree = flag.Uint64("aged.free-gb", 1000, "BenchmarkAgedStore stands for a disk with so many GB free; 1 allows the least garbage")
+
 	agedBlock    = flag.Int("aged.block", 0, "BenchmarkAgedStore tries blocks of so many bytes")
 	agedSeparate = flag.Int("aged.separate", separatedBytes, "BenchmarkAgedStore separates values from so many bytes on")
 	agedDepth    = flag.Int("aged.depth", 0, "BenchmarkAgedStore tries this fixed limit of blob depth")
@@ -60,9 +62,12 @@ func BenchmarkAgedStore(b *testing.B) {
 				CacheBytes: defaults.CacheBytes / shrink, MaxCacheBytes: 3 << 30 / shrink, RowCacheBytes: defaults.RowCacheBytes / shrink,
 				shrink: shrink, noUpkeep: true, blockBytes: *agedBlock, tune: tryAlternatives,
 			}
+			o.LowSpaceBytes = 1
+			o.FS.SetFree(*agedFree * 1e9 / uint64(shrink))
 			s := newYCSBStore(b, o, int(*agedGB*1e9/shrink)/valueBytes, valueBytes)
 			defer mustClose(b, s.e)
 			s.e.blobDepth.Max = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes*shrink).Max
+			s.e.reclaimer.MostBlobDepth = s.e.blobDepth.Max
 			s.settle = s.awaitJobs
 			fmt.Printf("\n%-12s %9s %9s %12s %9s %11s %6s\n", "", "reads/op", "read B/op", "written B/op", "CPU us/op", "most/live", "files")
 			phase := func(name string, n int, op func(i int)) {

@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
@@ -122,4 +124,28 @@ func TestValuesAreSortedOnceAfterManyScans(t *testing.T) {
 			t.Errorf("%.2f of the values were copied after a few scans, and %.2f after many", few, many)
 		}
 	})
+}
+
+func TestOverwritesCopyLessOnAMostlyEmptyDisk(t *testing.T) {
+	copiedWith := func(free uint64) (copied uint64) {
+		withLoadedStore(t, 40, func(t *testing.T, s *ycsbStore) {
+			s.e.opts.FS.SetFree(free)
+			s.overwrite(3 * s.rows / 2)
+			copied = s.copiedBytes()
+			s.settle = func() { // passes must not take the garbage that the repacks leave
+				synctest.Wait()
+				s.e.reclaimer.NoteWrite()
+				s.e.reclaimer.Poll(t.Context())
+			}
+			time.Sleep(reclaim.MaxInterval)
+			s.overwrite(s.rows / 10)
+			if n := s.e.db.Metrics().Compact.BlobFileRewriteCount; free != FreeUnknown && (n > 0 || s.mostSpace > 2.7) {
+				t.Errorf("%d blob files were rewritten, and the store took %.2f times its rows", n, s.mostSpace)
+			}
+		})
+		return copied
+	}
+	if tight, empty := copiedWith(FreeUnknown), copiedWith(1<<40); empty > tight/2 {
+		t.Errorf("repacks have copied %d bytes on an empty disk, and %d without free space to count on", empty, tight)
+	}
 }

@@ -53,9 +53,9 @@ func (e *Engine) assembleUpkeep() {
 		// The other open files are left to tables, and to the uncut files that may follow.
 		MostBlobFiles: func() int64 { return int64(o.OpenFiles-o.OpenFiles/8) - e.blobDepth.Max },
 		FlushBytes:    func() int64 { now, _ := e.sizes.MemTableBytes(); return now },
-		IngestedBytes: e.ingestedTableBytes,
-		Governor:      o.Governor,
-		Space:         e.account, ReadersMayKeep: e.pins.Allowance, ViewsMayKeep: e.ViewDiskLimit,
+		IngestedBytes: e.ingestedTableBytes, MostBlobDepth: e.blobDepth.Max,
+		Governor: o.Governor,
+		Space:    e.account, ReadersMayKeep: e.pins.Allowance, ViewsMayKeep: e.ViewDiskLimit,
 		ViewsOpen: func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
 		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },

@@ -468,3 +468,23 @@ func TestATableKeepsItsScansWhileAViewPreventsSorting(t *testing.T) {
 		}
 	})
 }
+
+func TestTheToleratedGarbageFollowsTheFreeSpaceAndTheLimitOfFiles(t *testing.T) {
+	const gib = 1 << 30
+	r := newReclaimer(t)
+	r.FlushBytes, r.MostBlobDepth = func() int64 { return gib }, 4096
+	for _, c := range []struct {
+		live, garbage, free uint64 // in GiB
+		want                float64
+	}{
+		{100, 0, 900, 1}, {100, 0, 200, 0.5}, {100, 50, 150, 0.5}, {100, 30, 20, usualGarbage}, {4096, 0, 1 << 20, 0.5},
+	} {
+		var m pebble.Metrics
+		m.BlobFiles.ReferencedValueSize = c.live * gib
+		m.BlobFiles.ValueSize, m.BlobFiles.LiveSize = (c.live+c.garbage)*gib, (c.live+c.garbage)*gib
+		r.knownRoom.Store(c.free * gib)
+		if got := usualGarbage * r.usageOf(&m).slack; math.Abs(got-c.want) > 0.001 {
+			t.Errorf("%+v: the usual ratio of garbage is %.2f", c, got)
+		}
+	}
+}

@@ -21,6 +21,7 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -106,6 +107,7 @@ type Config struct {
 
 	MemTableBytes, TableBytes int64
 	MostBlobFiles             func() int64  // from this number on, a store that only grows is not cut into stripes
+	MostBlobDepth             int64         // at this number of overlapping blob files, compactions copy the values anyway
 	FlushBytes                func() int64  // the size to which the memtable has grown
 	IngestedBytes             func() uint64 // the size of a full ingested table
 
@@ -132,11 +134,12 @@ type Reclaimer struct {
 	Config
 	Rewrites BlobRewrites
 
-	written    atomic.Bool  // keys have changed since the last tick
-	sparing    atomic.Bool  // the running pass must end no reader
-	deferrable atomic.Int64 // running repacks, and passes while space is not pressing
-	hurried    atomic.Int64 // calls of Compact that have used half of their time
-	awaited    atomic.Int64 // calls of Compact in progress
+	written    atomic.Bool   // keys have changed since the last tick
+	sparing    atomic.Bool   // the running pass must end no reader
+	deferrable atomic.Int64  // running repacks, and passes while space is not pressing
+	hurried    atomic.Int64  // calls of Compact that have used half of their time
+	awaited    atomic.Int64  // calls of Compact in progress
+	knownRoom  atomic.Uint64 // the last result of room; 0 if the file system reports no free space
 	wake       chan struct{}
 	compacted  chan struct{}
 	ingests    sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
@@ -282,9 +285,12 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	case now-l.ended < MaxInterval:
 		return
 	}
-	if r.repacker.repacked && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
+	u := r.usageOf(r.DB.Metrics())
+	repacksWait := u.slack > 1 && r.repacker.overwritten && u.flushed > l.flushed // for more garbage than a pass would leave
+	if (r.repacker.repacked || repacksWait) && !quiet && !p.requested && level == space.SpaceOK && room > r.UsedBytes()/2 {
 		// The repacks are about to drop ordinary amounts of garbage anyway.
-		p.tolerance.keys, p.tolerance.values = usualGarbage, usualGarbage/(1+usualGarbage)
+		usual := usualGarbage * u.slack
+		p.tolerance.keys, p.tolerance.values = usual, usual/(1+usual)
 	}
 	if departed > 0 {
 		p.tolerance.budget = 0 // values can be freed only when no table refers to them
@@ -350,7 +356,13 @@ func (r *Reclaimer) overdue() bool {
 // room returns the free space above the low threshold.
 func (r *Reclaimer) room() uint64 {
 	free, low, _ := r.Space.Measure()
-	return free - min(free, low)
+	room := free - min(free, low)
+	if free != math.MaxUint64 {
+		r.knownRoom.Store(room)
+	} else {
+		r.knownRoom.Store(0)
+	}
+	return room
 }
 
 // obsoleteBytes returns the size of the files that no reader needs any more.

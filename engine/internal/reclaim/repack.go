@@ -32,6 +32,11 @@ const (
 	repackFrom, usualGarbage = 0.25, 0.36
 	// overdueFrom is the ratio from which writes slow down for a repack, or a pass begins.
 	overdueFrom = 0.6
+	// mostGarbage is what usualGarbage rises to on a mostly empty disk, and the other two ratios rise with it. Repacks then copy half a
+	// byte for each byte that is written, instead of 1.4 bytes.
+	mostGarbage = 1.0
+	// garbagePerRoom is the fraction of the free space that the usual garbage may fill when the ratios rise.
+	garbagePerRoom = 0.25
 	// leastGain is the least that a repack must free for each byte that it copies.
 	leastGain = 1.0 / 6
 	// leastScale is the size, in memtables, to which the ratios apply in a smaller store. Most blob files of a small store soon
@@ -39,7 +44,7 @@ const (
 	leastScale = 40
 	// stripes is about the number of stripes. Each adds two files to a flush.
 	stripes = 12
-	// largestStripe is the largest fraction of usage.scale that a repack copies. Without edges, the whole store is one stripe.
+	// largestStripe is the largest fraction of a store that a repack copies. Without edges, the whole store is one stripe.
 	largestStripe = 0.25
 	// mostCredit is the fraction of usage.scale that may be saved up as credit. A failed attempt to repack costs as much.
 	mostCredit = 0.25 / stripes
@@ -78,7 +83,8 @@ type repacker struct {
 // usage describes the blob files of a store. Live and garbage are uncompressed bytes of values.
 type usage struct {
 	live, garbage float64
-	scale         float64 // live, or leastScale memtables
+	slack         float64 // the factor by which free space raises the ratios of garbage; at least 1
+	scale         float64 // what the ratios apply to: live, or leastScale memtables, times slack
 	hiding        float64 // fraction of the values above the last level that are assumed to hide older ones
 	expansion     float64 // uncompressed bytes for each byte on disk
 	flushed       uint64  // size of the blob files of all flushes so far
@@ -97,15 +103,30 @@ func (r *Reclaimer) usageOf(m *pebble.Metrics) usage {
 	known := max(float64(b.ValueSize)-referenced, 0)
 	hidden := min(upper, known, referenced/2)
 	u.live, u.garbage, u.hiding = referenced-hidden, known+hidden, hidden/max(upper, 1)
-	u.scale = max(u.live, float64(leastScale*r.MemTableBytes))
+	size := max(u.live, float64(leastScale*r.MemTableBytes))
+	u.slack = max(r.affordableGarbage(u, size)/usualGarbage, 1)
+	u.scale = size * u.slack
 	return u
+}
+
+// affordableGarbage returns the ratio of garbage that the store has the space and the files for. The garbage itself counts as free space,
+// so that the ratio does not fall as the garbage grows.
+func (r *Reclaimer) affordableGarbage(u usage, size float64) float64 {
+	room := r.knownRoom.Load()
+	if room == 0 {
+		return 0
+	}
+	bySpace := garbagePerRoom * (float64(room)*u.expansion + u.garbage) / size
+	// Between two repacks of a stripe, the writes add up to twice the mean garbage, and each flush adds a blob file to the stripe.
+	byFiles := float64(r.MostBlobDepth) * float64(r.FlushBytes()) / (2 * size)
+	return min(bySpace, byFiles, mostGarbage)
 }
 
 // copiesPerWrite returns how many bytes are repacked for each flushed byte. At usualGarbage, a repack frees twice that ratio for each
 // byte. The pace rises gradually, so that writes do not slow down all at once. A large deletion is left to the passes.
 func (u usage) copiesPerWrite() float64 {
 	urgency := min(u.garbage/u.scale, overdueFrom) / usualGarbage
-	return urgency * urgency / (2 * usualGarbage)
+	return urgency * urgency / (2 * usualGarbage * u.slack)
 }
 
 // NoteFlush must be called after each flush. It does not block.
@@ -114,7 +135,7 @@ func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.repacker.wake) }
 // Follow must be called with Pebble's metrics after each flush.
 func (r *Reclaimer) Follow(m *pebble.Metrics) {
 	u := r.usageOf(m)
-	large := u.live >= u.scale // in a small store, one compaction frees the files whose values it copies
+	large := u.live >= float64(leastScale*r.MemTableBytes) // in a small store, one compaction frees the files whose values it copies
 	r.Rewrites.overdue.Store(large && u.garbage > overdueFrom*u.scale)
 }
 
@@ -133,7 +154,9 @@ func (r *Reclaimer) Debt(m *pebble.Metrics) uint64 {
 // may call it.
 func (r *Reclaimer) Repack(ctx context.Context) bool {
 	s, m := &r.repacker, r.DB.Metrics()
-	if u := r.usageOf(m); u.flushed != s.flushed {
+	if m.Levels[0].BlobBytesFlushed != s.flushed {
+		r.room() // updates knownRoom
+		u := r.usageOf(m)
 		s.credit = min(s.credit+u.copiesPerWrite()*float64(u.flushed-s.flushed)*u.expansion, mostCredit*u.scale)
 		s.flushed = u.flushed
 		r.planCuts(ctx, u, int64(m.BlobFiles.LiveCount))
@@ -192,7 +215,7 @@ func (r *Reclaimer) bestStripe(u usage) (best stripe) {
 	if err != nil {
 		return best
 	}
-	mostCopied := min(largestStripe*u.scale, float64(r.room()+r.Space.Replaced())/2*u.expansion)
+	mostCopied := min(largestStripe*u.scale/u.slack, float64(r.room()+r.Space.Replaced())/2*u.expansion)
 	mostReplaced := float64(r.viewRoom()) * u.expansion
 	for _, c := range r.repacker.edges.survey(inv, u.hiding) {
 		if c.live <= mostCopied && c.own <= mostReplaced && c.gain() >= max(leastGain, best.gain()) {
