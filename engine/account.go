@@ -21,7 +21,7 @@ func (e *Engine) assembleAccount() {
 	e.jobs = &space.Jobs{
 		Account: e.account, State: e.state, RetryWait: e.opts.spaceWait,
 		Repacks: func(i pebble.CompactionInfo) bool { return e.reclaimer.Rewrites.Repacks(i) },
-		Awaited: func() bool { return e.reclaimer.Compacts() },
+		Awaited: func() bool { return e.reclaimer.Compactions() > 0 },
 		Copied:  func() { e.reclaimer.NoteWrite() },
 		Inventory: func(tables map[uint64]bool) (inv *lsm.Inventory) {
 			e.ifRunning(func() { inv, _ = lsm.TakeOnly(e.db, tables) }) // nil after an error

@@ -2,9 +2,12 @@ package engine
 
 import (
 	"bytes"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/reclaim"
@@ -148,4 +151,42 @@ func TestOverwritesCopyLessOnAMostlyEmptyDisk(t *testing.T) {
 	if tight, empty := copiedWith(FreeUnknown), copiedWith(1<<40); empty > tight/2 {
 		t.Errorf("repacks have copied %d bytes on an empty disk, and %d without free space to count on", empty, tight)
 	}
+}
+
+func TestARepackThatIsBehindRunsSeveralCompactionsAtOnce(t *testing.T) {
+	withLoadedStore(t, 10, func(t *testing.T, s *ycsbStore) {
+		const workers = 4
+		o := s.e.opts
+		o.MaxCompactions = 2 * workers
+		o.tune = func(po *pebble.Options) { // many tables in each stripe
+			for i := 1; i < len(po.TargetFileSizes); i++ {
+				po.TargetFileSizes[i] = 16 << 10
+			}
+		}
+		mustClose(t, s.e)
+		s.e = mustOpen(t, o)
+		r, v := s.e.reclaimer, s.openView()
+		r.MemTableBytes, r.ViewsMayKeep = 16<<10, func() uint64 { return 0 }
+		s.overwrite(3 * s.rows / 2) // the garbage becomes overdue
+		settleTables(t, s.e)
+		testutil.Must(t, v.Close())
+		synctest.Wait()
+
+		var allRan atomic.Bool
+		inventory := s.e.jobs.Inventory
+		s.e.jobs.Inventory = func(tables map[uint64]bool) *lsm.Inventory { // each compaction calls it before its first write
+			time.Sleep(time.Second)
+			if s.e.db.Metrics().Compact.NumInProgress >= workers {
+				allRan.Store(true)
+			}
+			return inventory(tables)
+		}
+		r.FlushBytes = func() int64 { return 1 << 10 } // a step is one table
+		s.put(0)
+		s.settle = func() { settleTables(t, s.e) }
+		s.commit()
+		if !allRan.Load() {
+			t.Errorf("%d bytes were repacked without %d compactions running at once", s.copiedBytes(), workers)
+		}
+	})
 }

@@ -275,7 +275,9 @@ func (e *Engine) openDB() (err error) {
 	po.EventListener = newListener(e)
 	po.CompactionConcurrencyRange = func() (int, int) {
 		extra := e.damage.ExtraCompactions()
-		return 1 + extra, e.opts.MaxCompactions + extra
+		// By itself, Pebble would run only half of the compactions that wait for a repack.
+		least := min(max(e.reclaimer.Compactions(), 1), e.opts.MaxCompactions)
+		return least + extra, e.opts.MaxCompactions + extra
 	}
 	po.Experimental.CompactionScheduler = e.scheduler
 	if short {

@@ -47,7 +47,7 @@ func (e *Engine) assembleUpkeep() {
 	e.converter.Dir, e.converter.Space, e.converter.Scrubber = e.dir, e.account, e.scrubber
 	e.reclaimer = reclaim.New(reclaim.Config{
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
-		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
+		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), MaxCompactions: o.MaxCompactions, Commits: &e.wal.Commits,
 		Flush: e.flushes.Unhurried(e.flushes.Flush), FlushAll: e.flushes.Unhurried(e.checkpoints.FlushAll),
 		FlushesAreBehind: e.checkpoints.FlushesAreBehind, Unguarded: e.files,
 		// The other open files are left to tables, and to the uncut files that may follow.

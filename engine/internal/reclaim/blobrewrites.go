@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -36,14 +37,20 @@ type BlobRewrites struct {
 		input  string  // the name of the file that is being rewritten, or empty
 		err    error   // why rewrites have stopped early
 
-		sorted lsm.Range // compactions of the last level within these keys are to copy their values
+		sorted []*lsm.Range // compactions of the last level within one of these ranges are to copy their values
 	}
 }
 
-func (w *BlobRewrites) setSorted(keys lsm.Range) {
+// sortWithin makes compactions within a range copy their values, until the caller calls end.
+func (w *BlobRewrites) sortWithin(keys lsm.Range) (end func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mu.sorted = keys
+	w.mu.sorted = append(w.mu.sorted, &keys)
+	return func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.mu.sorted = slices.DeleteFunc(w.mu.sorted, func(r *lsm.Range) bool { return r == &keys })
+	}
 }
 
 // Repacks reports whether a compaction is to copy its values into key order.
@@ -56,7 +63,7 @@ func (w *BlobRewrites) Repacks(i pebble.CompactionInfo) bool {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return keys.Hi != nil && w.mu.sorted.Contains(keys)
+	return keys.Hi != nil && slices.ContainsFunc(w.mu.sorted, func(r *lsm.Range) bool { return r.Contains(keys) })
 }
 
 // Govern makes Pebble consult w before each compaction.

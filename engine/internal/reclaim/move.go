@@ -166,8 +166,8 @@ func (r *Reclaimer) rewrite(ctx context.Context, keys lsm.Range, force func(*lsm
 	return r.Compact(ctx, forced)
 }
 
-// Compacts reports whether a call of Compact is in progress.
-func (r *Reclaimer) Compacts() bool { return r.awaited.Load() > 0 }
+// Compactions returns how many calls of Compact are in progress.
+func (r *Reclaimer) Compactions() int { return int(r.awaited.Load()) }
 
 // Work returns as what kind of work a compaction yields now. ok is false if it must not yield, because a call of Compact has
 // already waited so long that it might time out.

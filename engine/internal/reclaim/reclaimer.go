@@ -106,6 +106,7 @@ type Config struct {
 	Reclaimed prometheus.Counter // in bytes
 
 	MemTableBytes, TableBytes int64
+	MaxCompactions            int           // how many may run at once
 	MostBlobFiles             func() int64  // from this number on, a store that only grows is not cut into stripes
 	MostBlobDepth             int64         // at this number of overlapping blob files, compactions copy the values anyway
 	FlushBytes                func() int64  // the size to which the memtable has grown

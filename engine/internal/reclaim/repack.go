@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"math"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -64,7 +65,7 @@ var (
 type repacker struct {
 	wake  chan struct{}
 	cuts  atomic.Pointer[edges] // nil while files are not cut
-	step  atomic.Pointer[edges] // the bounds of the running step of a repack, or nil
+	step  atomic.Pointer[edges] // the bounds of the running steps of a repack, or nil
 	began atomic.Uint64         // usage.flushed at the start of the running series of repacks; 0 if there is none
 
 	// Owned by the goroutine that calls Repack and Poll.
@@ -127,6 +128,13 @@ func (r *Reclaimer) affordableGarbage(u usage, size float64) float64 {
 func (u usage) copiesPerWrite() float64 {
 	urgency := min(u.garbage/u.scale, overdueFrom) / usualGarbage
 	return urgency * urgency / (2 * usualGarbage * u.slack)
+}
+
+// workers returns how many steps of a repack run at once. One core limits the rate of updates on a large machine. At that limit,
+// the garbage rises above the usual ratio, and more workers join before writes must slow down. They leave half of the compactions to Pebble.
+func (r *Reclaimer) workers(u usage) int {
+	behind := min(max((u.garbage/u.scale-usualGarbage)/(overdueFrom-usualGarbage), 0), 1)
+	return max(int(math.Ceil(behind*float64(r.MaxCompactions/2))), 1)
 }
 
 // NoteFlush must be called after each flush. It does not block.
@@ -236,25 +244,52 @@ func (r *Reclaimer) repackLeft(ctx context.Context, u usage) bool {
 		if s.left.own/u.expansion > float64(r.viewRoom()) { // the last step replaces all blob files of the stripe at once
 			return false
 		}
-		next := s.left.steps[0]
-		if err := r.sortStep(ctx, next.Range); err != nil {
-			if !errors.Is(err, errSortLater) && !errors.Is(err, errBusy) {
+		// Neighbouring steps share tables of the upper levels, and would wait for each other. So each worker takes another part of the stripe.
+		steps := s.left.steps
+		round := make([]lsm.Range, min(r.workers(u), len(steps)))
+		indexOf := func(worker int) int { return worker * len(steps) / len(round) }
+		for i := range round {
+			round[i] = steps[indexOf(i)].Range
+		}
+		errs := r.sortSteps(ctx, round)
+		for i, err := range slices.Backward(errs) {
+			switch at := indexOf(i); {
+			case err == nil:
+				s.credit -= s.left.steps[at].live
+				s.left.steps = slices.Delete(s.left.steps, at, at+1)
+			case !errors.Is(err, errSortLater) && !errors.Is(err, errBusy):
 				s.left = stripe{}
+				return false
 			}
+		}
+		if errors.Join(errs...) != nil {
 			return false
 		}
-		s.credit -= next.live
-		s.left.steps = s.left.steps[1:]
 	}
 	return true
 }
 
-// sortStep is sortValues, during which new files end at the bounds of the range. A table that crossed them on its way down would make
-// the step copy the values of its neighbours too.
-func (r *Reclaimer) sortStep(ctx context.Context, keys lsm.Range) error {
-	r.repacker.step.Store(&edges{keys.Lo, keys.Hi})
+// sortSteps calls sortValues concurrently for ascending, disjoint ranges. Meanwhile, new files end at their bounds. A table that crossed
+// them on its way down would make a step copy the values of its neighbours too.
+func (r *Reclaimer) sortSteps(ctx context.Context, ranges []lsm.Range) []error {
+	var bounds edges
+	for _, keys := range ranges {
+		bounds = append(bounds, keys.Lo, keys.Hi)
+	}
+	r.repacker.step.Store(&bounds)
 	defer r.repacker.step.Store(nil)
-	return r.sortValues(ctx, keys)
+	errs := make([]error, len(ranges))
+	var workers sync.WaitGroup
+	for i, keys := range ranges {
+		workers.Go(func() { errs[i] = r.sortValues(ctx, keys) })
+	}
+	workers.Wait()
+	return errs
+}
+
+// sortStep is sortSteps for one range.
+func (r *Reclaimer) sortStep(ctx context.Context, keys lsm.Range) error {
+	return r.sortSteps(ctx, []lsm.Range{keys})[0]
 }
 
 // sortValues compacts a range and copies its values in key order. It returns errSortLater if that is not safe now.
@@ -282,8 +317,7 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	}
 	r.deferrable.Add(1)
 	defer r.deferrable.Add(-1)
-	r.Rewrites.setSorted(bottom.Hull(keys))
-	defer r.Rewrites.setSorted(lsm.Range{})
+	defer r.Rewrites.sortWithin(bottom.Hull(keys))()
 	err = r.rewrite(ctx, asked, func(t *lsm.Table) bool { return t.HasBlobs || r.isSmallTable(t) || r.isSmallIngested(t) })
 	r.noteCompacted(asked)
 	if err != nil && ctx.Err() == nil {
