@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
@@ -150,4 +151,50 @@ func TestTheTablesOfRecordsFromManySnapshotsAreMerged(t *testing.T) {
 			checkInstalled(t, e, st, nil)
 		}
 	})
+}
+
+// Listing a table allocates several times, so the allocations show whether all tables are listed.
+func TestWorkOnOneRangeDoesNotListAllTables(t *testing.T) {
+	const tables = 400
+	e := newEngine(t)
+	ingestSmallTables(t, e, tables)
+	e.reclaimer.TableBytes, e.reclaimer.IngestedBytes = 1, func() uint64 { return 0 } // a region for each table, and no merges
+	e.reclaimer.FlushBytes = func() int64 { return 1 << 10 }
+	pass := testing.AllocsPerRun(1, func() { testutil.Must(t, reclaimNow(t, e)) })
+	ingestion := testing.AllocsPerRun(1, func() {
+		testutil.Must(t, e.ingester.Ingest(nil, pebble.KeyRange{Start: dataKey("z", 0), End: dataKey("z", 1)}))
+	})
+	t.Logf("among %d tables, a pass allocates %.0f times for each region, and an ingestion %.0f times", tables, pass/tables, ingestion)
+	if pass/tables > 2*tables || ingestion > 2*tables {
+		t.Errorf("want at most %d", 2*tables)
+	}
+}
+
+// watchedOpens calls opened before it opens a file.
+type watchedOpens struct {
+	vfs.FS
+	opened func()
+}
+
+func (f watchedOpens) Open(name string, opts ...vfs.OpenOption) (vfs.File, error) {
+	f.opened()
+	return f.FS.Open(name, opts...)
+}
+
+func TestTheScrubLooksOnlyOnceForFilesThatWereReplacedMeanwhile(t *testing.T) {
+	const tables = 50
+	e := newEngine(t)
+	rows, opens := len(ingestSmallTables(t, e, tables)), 0
+	e.scrubber.Dir.FS = watchedOpens{e.scrubber.Dir.FS, func() {
+		if opens++; opens == 1 {
+			testutil.Must(t, e.ingester.Ingest(nil, pebble.KeyRange{Start: userKey(0), End: userKey(rows)}))
+			waitFor(t, "the tables are deleted", func() bool {
+				testutil.Must(t, e.flushes.Flush())
+				return len(filesWith(t, e.opts.FS, ".sst")) < 2
+			})
+		}
+	}}
+	if err := e.scrubber.Scrub(t.Context()); err != nil || opens > 2 || len(e.CorruptFiles()) > 0 {
+		t.Errorf("the scrub has tried to open %d files, and found %v: %v", opens, e.CorruptFiles(), err)
+	}
 }

@@ -93,11 +93,12 @@ func (d *Registry) noteLost(path string, keys lsm.Range) {
 // either the size of the value or the damage that the read has met.
 func (d *Registry) EachRowIn(inv *lsm.Inventory, blobs []lsm.Blob, f func(key []byte, size int, damaged error) error) error {
 	var failure error
+	ids := lsm.IDsOf(blobs)
 	for _, r := range inv.RangesReferringTo(blobs) {
 		err := lsm.Iterate(d.db, r.Lo, r.Hi, func(it *pebble.Iterator) (err error) {
 			for ok := it.First(); ok && err == nil && !d.State.IsClosing(); ok = it.Next() {
 				from := it.LazyValue().Fetcher
-				if from == nil || !slices.ContainsFunc(blobs, func(b lsm.Blob) bool { return b.ID == uint64(from.BlobFileID) }) {
+				if from == nil || !ids[uint64(from.BlobFileID)] {
 					continue
 				}
 				// The value is not read through the iterator, which would end at the first damaged value.

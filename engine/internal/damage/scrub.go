@@ -1,6 +1,7 @@
 package damage
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -62,13 +63,21 @@ func (s *Scrubber) Scrub(ctx context.Context) (failure error) {
 	limit := rate.NewLimiter(rate.Limit(max(float64(total)/s.Interval.Seconds(), minScrubRate)), scrubStep)
 	// Begin at a random file, so that a node that restarts often does not check the same files each time.
 	names := slices.Sorted(maps.Keys(sizes))
+	// A busy store replaces most files before their turn comes. Listing all files once for each of them would take hours of CPU time.
+	inUse := sizes
 	first := rand.IntN(max(len(names), 1))
 	for _, name := range slices.Concat(names[first:], names[:first]) {
-		if err := s.Check(ctx, name, limit); ctx.Err() != nil {
-			return ctx.Err()
-		} else if failure == nil {
-			failure = err
+		if _, ok := inUse[name]; !ok {
+			continue
 		}
+		fresh, err := s.check(ctx, name, limit)
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		if fresh != nil {
+			inUse = fresh.Files()
+		}
+		failure = cmp.Or(failure, err)
 		s.Bytes.Add(float64(sizes[name]))
 	}
 	s.Scrubs.Inc()
@@ -77,13 +86,19 @@ func (s *Scrubber) Scrub(ctx context.Context) (failure error) {
 
 // Check verifies one file, and registers it if it is damaged and in use. limit may be nil.
 func (s *Scrubber) Check(ctx context.Context, name string, limit *rate.Limiter) error {
+	_, err := s.check(ctx, name, limit)
+	return err
+}
+
+// check is Check. If the file is missing or damaged, it also returns the files that are in use.
+func (s *Scrubber) check(ctx context.Context, name string, limit *rate.Limiter) (*lsm.Inventory, error) {
 	why := sst.CheckFile(ctx, s.Dir.FS, s.Dir.File(name), limit)
 	if !errors.Is(why, storeerr.ErrCorrupt) && !errors.Is(why, os.ErrNotExist) {
-		return why
+		return nil, why
 	}
 	inv, err := lsm.Take(s.db)
 	if err == nil && len(inv.RangesOf(name)) > 0 { // otherwise a compaction has deleted the file meanwhile
 		s.FoundFile(s.Dir.File(name), fmt.Errorf("found by the scrub: %w", why))
 	}
-	return err
+	return inv, err
 }

@@ -123,7 +123,7 @@ func (g *Ingester) exciseAndIngest(files []string, span pebble.KeyRange, extent 
 // damaged block for the end of the table, which would silently drop the rows of neighbouring shards. If a table is damaged,
 // checkEdges registers it and fails. The salvage at the next start rewrites the table.
 func (g *Ingester) checkEdges(span lsm.Range) error {
-	inv, release, err := lsm.Pin(g.DB)
+	inv, release, err := lsm.PinWithin(g.DB, span)
 	if err != nil {
 		return err
 	}

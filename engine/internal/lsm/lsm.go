@@ -55,23 +55,48 @@ type Blob struct {
 	referenced func() map[uint64]uint64 // by ID, the uncompressed size of the values that tables refer to
 }
 
-// Take lists the current files. Pebble may delete any of them at once.
-func Take(db *pebble.DB) (*Inventory, error) { return TakeOnly(db, nil) }
+// Take lists the current files. Pebble may delete any of them at once. A large store has tens of thousands, so work that is repeated for
+// each range or each job must use one of the narrower functions below.
+func Take(db *pebble.DB) (*Inventory, error) { return take(db, selection{blobs: true}) }
 
-// TakeOnly lists only the tables with the given IDs, and no blob files, which is much cheaper in a large store. nil selects all files.
+// TakeOnly lists only the tables with the given IDs, and no blob files.
 func TakeOnly(db *pebble.DB, ids map[uint64]bool) (*Inventory, error) {
-	inv, release, err := pin(db, ids)
+	return take(db, selection{ids: ids})
+}
+
+// TakeWithin lists only the tables that overlap a range, and no blob files.
+func TakeWithin(db *pebble.DB, keys Range) (*Inventory, error) {
+	return take(db, selection{keys: keys})
+}
+
+// TakeLevel is TakeWithin for one level.
+func TakeLevel(db *pebble.DB, level int, keys Range) (*Inventory, error) {
+	return take(db, selection{keys: keys, level: &level})
+}
+
+// PinWithin is TakeWithin, and keeps Pebble from deleting the tables until release is called. Use it before opening the files, because a
+// missing table counts as damage.
+func PinWithin(db *pebble.DB, keys Range) (inv *Inventory, release func(), err error) {
+	return pin(db, selection{keys: keys})
+}
+
+// selection says which files to list. The zero value selects all tables.
+type selection struct {
+	ids   map[uint64]bool
+	keys  Range
+	level *int
+	blobs bool
+}
+
+func take(db *pebble.DB, only selection) (*Inventory, error) {
+	inv, release, err := pin(db, only)
 	if err == nil {
 		release()
 	}
 	return inv, err
 }
 
-// Pin lists the current files and keeps Pebble from deleting them until release is called. Use Pin before opening the files,
-// because a missing table counts as damage.
-func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) { return pin(db, nil) }
-
-func pin(db *pebble.DB, only map[uint64]bool) (inv *Inventory, release func(), err error) {
+func pin(db *pebble.DB, only selection) (inv *Inventory, release func(), err error) {
 	// Only the version maps the IDs of blob files to their names. An iterator pins the version that is current both before and
 	// after the iterator is opened.
 	version := db.DebugCurrentVersion()
@@ -101,8 +126,16 @@ func pin(db *pebble.DB, only map[uint64]bool) (inv *Inventory, release func(), e
 		return sizes
 	})
 	for level := range version.Levels {
-		for t := range version.Levels[level].All() {
-			if only != nil && !only[uint64(t.TableNum)] {
+		if only.level != nil && level != *only.level {
+			continue
+		}
+		tables, narrow := version.Levels[level].All(), only.keys.Hi != nil
+		bounds := (&pebble.KeyRange{Start: only.keys.Lo, End: only.keys.Hi}).UserKeyBounds()
+		if narrow && level > 0 { // in L0, Overlaps would add the tables that overlap the result
+			tables = version.Overlaps(level, bounds).All()
+		}
+		for t := range tables {
+			if only.ids != nil && !only.ids[uint64(t.TableNum)] || narrow && !t.Overlaps(bytes.Compare, &bounds) {
 				continue
 			}
 			table := Table{
@@ -139,7 +172,7 @@ func pin(db *pebble.DB, only map[uint64]bool) (inv *Inventory, release func(), e
 			inv.Tables = append(inv.Tables, table)
 		}
 	}
-	if only != nil {
+	if !only.blobs {
 		return inv, release, nil
 	}
 	for b := range version.BlobFiles.All() {
@@ -163,9 +196,12 @@ func (inv *Inventory) Blob(name string) *Blob {
 // RangesOf returns the ranges of the tables that lie in the named file or have values in it. There are none if the file is not
 // in use.
 func (inv *Inventory) RangesOf(name string) (ranges []Range) {
-	blob := inv.Blob(name)
+	var blob map[uint64]bool
+	if b := inv.Blob(name); b != nil {
+		blob = map[uint64]bool{b.ID: true}
+	}
 	for i := range inv.Tables {
-		if t := &inv.Tables[i]; t.File == name || blob != nil && t.HasBlobs && t.refersTo(blob.ID) {
+		if t := &inv.Tables[i]; t.File == name || blob != nil && t.RefersToAny(blob) {
 			ranges = append(ranges, t.Range)
 		}
 	}
@@ -174,7 +210,8 @@ func (inv *Inventory) RangesOf(name string) (ranges []Range) {
 
 // RangesReferringTo returns ascending, disjoint ranges that cover all tables with values in one of the blob files.
 func (inv *Inventory) RangesReferringTo(blobs []Blob) (out []Range) {
-	tables := slices.DeleteFunc(slices.Clone(inv.Tables), func(t Table) bool { return !t.RefersToAny(blobs) })
+	ids := IDsOf(blobs)
+	tables := slices.DeleteFunc(slices.Clone(inv.Tables), func(t Table) bool { return !t.RefersToAny(ids) })
 	slices.SortFunc(tables, func(a, b Table) int { return bytes.Compare(a.Lo, b.Lo) })
 	for i := range tables {
 		if n, r := len(out), tables[i].Range; n > 0 && out[n-1].Overlaps(r) {
@@ -206,18 +243,26 @@ func (b *Blob) LiveShare() float64 {
 // LiveBytes estimates the size of the file after a rewrite.
 func (b *Blob) LiveBytes() uint64 { return uint64(float64(b.bytes) * b.LiveShare()) }
 
-func (t *Table) refersTo(blobID uint64) bool {
+// IDsOf returns the set of the IDs of some blob files.
+func IDsOf(blobs []Blob) map[uint64]bool {
+	ids := make(map[uint64]bool, len(blobs))
+	for i := range blobs {
+		ids[blobs[i].ID] = true
+	}
+	return ids
+}
+
+// RefersToAny reports whether the table has values in a blob file with one of the IDs.
+func (t *Table) RefersToAny(ids map[uint64]bool) bool {
+	if !t.HasBlobs {
+		return false
+	}
 	for id := range t.References {
-		if id == blobID {
+		if ids[id] {
 			return true
 		}
 	}
 	return false
-}
-
-// RefersToAny reports whether the table has values in one of the blob files.
-func (t *Table) RefersToAny(blobs []Blob) bool {
-	return t.HasBlobs && slices.ContainsFunc(blobs, func(b Blob) bool { return t.refersTo(b.ID) })
 }
 
 // Range is the keys in [Lo, Hi).

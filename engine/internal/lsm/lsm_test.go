@@ -24,7 +24,7 @@ func TestPinnedTablesOutliveACompaction(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	inv, release, err := Pin(db)
+	inv, release, err := PinWithin(db, Range{[]byte("a"), []byte("b")})
 	if err != nil || len(inv.Tables) != 2 {
 		t.Fatal(inv, err)
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -123,8 +122,9 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 		return err
 	}
 	reservation.Release()
+	ids := lsm.IDsOf(blobs)
 	for _, span := range inv.RangesReferringTo(blobs) {
-		if err := r.rewrite(ctx, span, func(t *lsm.Table) bool { return !stuck && t.RefersToAny(blobs) }); err != nil {
+		if err := r.rewrite(ctx, span, func(t *lsm.Table) bool { return !stuck && t.RefersToAny(ids) }); err != nil {
 			return err
 		}
 	}
@@ -133,22 +133,25 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 
 // rewrite compacts a range. If the compaction leaves a table of data untouched and force returns true, it rewrites that table too.
 func (r *Reclaimer) rewrite(ctx context.Context, keys lsm.Range, force func(*lsm.Table) bool) error {
-	before, err := lsm.Take(r.DB)
+	before, err := lsm.TakeWithin(r.DB, keys)
 	if err != nil {
 		return err
 	}
 	if err := r.Compact(ctx, keys); err != nil {
 		return err
 	}
-	after, err := lsm.Take(r.DB)
+	after, err := lsm.TakeWithin(r.DB, keys)
 	if err != nil {
 		return err
+	}
+	old := make(map[uint64]bool, len(before.Tables))
+	for i := range before.Tables {
+		old[before.Tables[i].ID] = true
 	}
 	var forced lsm.Range
 	for i := range after.Tables {
 		t := &after.Tables[i]
-		if !t.LastLevel || !layout.IsDataKey(t.Lo) || !t.Overlaps(keys) ||
-			!slices.ContainsFunc(before.Tables, func(old lsm.Table) bool { return old.ID == t.ID }) || !force(t) {
+		if !t.LastLevel || !layout.IsDataKey(t.Lo) || !old[t.ID] || !force(t) {
 			continue
 		}
 		first, err := lsm.FirstKey(r.DB, t.Lo, t.Hi)

@@ -164,25 +164,23 @@ func (p *pass) compactRegions(ctx context.Context) (failure error) {
 
 // compactRegion compacts a range if it has too much garbage.
 func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
-	inv, err := lsm.Take(p.DB)
+	inv, err := lsm.TakeWithin(p.DB, r)
 	if err != nil {
 		return err
 	}
-	c, err := p.takeCensus(ctx, inv, r)
+	c, err := p.takeCensus(ctx, r)
 	p.scanned += c.entries
 	if err != nil {
 		return err
 	}
-	wastes := func(t lsm.Table) bool {
-		return t.Overlaps(r) && layout.IsDataKey(t.Lo) && wastesFile(&t, p.tolerance.keys)
-	}
+	wastes := func(t lsm.Table) bool { return layout.IsDataKey(t.Lo) && wastesFile(&t, p.tolerance.keys) }
 	if !p.tooMuch(c) && !slices.ContainsFunc(inv.Tables, wastes) {
 		return nil
 	}
 	if name := p.Damage.TableIn(inv, r); name != "" {
 		return storeerr.Damage(fmt.Errorf("file %s cannot be compacted until a restart has rewritten it", name))
 	}
-	if err := p.checkCompact(ctx, inv, r, c); err != nil {
+	if err := p.checkCompact(ctx, r, c); err != nil {
 		return err
 	}
 	p.found, p.scanned = true, p.scanned-c.entries
@@ -190,7 +188,7 @@ func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
 		if wastes(*t) {
 			return true
 		}
-		own, err := p.takeCensus(ctx, inv, t.Range) // the table may hold old entries that a view once needed
+		own, err := p.takeCensus(ctx, t.Range) // the table may hold old entries that a view once needed
 		return err == nil && p.tooMuch(own)
 	})
 	p.noteCompacted(r)
@@ -198,8 +196,11 @@ func (p *pass) compactRegion(ctx context.Context, r lsm.Range) error {
 }
 
 // checkCompact returns an error if the disk has too little space for a compaction of r. c is the census of r.
-func (p *pass) checkCompact(ctx context.Context, inv *lsm.Inventory, r lsm.Range, c census) (err error) {
-	inputs, bottom := inputsOf(inv, r)
+func (p *pass) checkCompact(ctx context.Context, r lsm.Range, c census) error {
+	inputs, bottom, err := inputsOf(p.DB, r)
+	if err != nil {
+		return err
+	}
 	unflushed := p.DB.Metrics().WAL.Size
 	most := spaceToCompact(inputs, bottom, math.MaxUint64) + unflushed // which the compaction reserves
 	if err := p.checkReaders(most, sizeOf(inputs)); err != nil {
@@ -209,7 +210,7 @@ func (p *pass) checkCompact(ctx context.Context, inv *lsm.Inventory, r lsm.Range
 		return nil
 	}
 	if !r.Contains(bottom) { // the free space may still be enough for the live rows
-		if c, err = p.takeCensus(ctx, inv, bottom); err != nil {
+		if c, err = p.takeCensus(ctx, bottom); err != nil {
 			return err
 		}
 		p.scanned += c.entries

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -185,7 +186,10 @@ func TestTheRoomForACompactionCountsAllTablesThatItRewrites(t *testing.T) {
 		"a chain of tables in L0":   {[]lsm.Table{table(0, "bb", "cc", 1), table(0, "a", "bc", 1)}, 302},
 		"a wide table over a level": {[]lsm.Table{table(0, "a", "dd", 1), table(5, "a", "aa", 10), table(5, "c", "dd", 10)}, 121},
 	} {
-		inputs, bottom := inputsOf(&lsm.Inventory{Tables: append(c.above, last...)}, last[0].Range)
+		inputs, bottom, _ := inputsAmong(func(level int, keys lsm.Range) (*lsm.Inventory, error) {
+			others := func(t lsm.Table) bool { return t.Level != level || level > 0 && !t.Overlaps(keys) }
+			return &lsm.Inventory{Tables: slices.DeleteFunc(slices.Concat(c.above, last), others)}, nil
+		}, last[0].Range)
 		if got := spaceToCompact(inputs, bottom, 1000); got != c.want {
 			t.Errorf("%s: %d bytes, want %d", name, got, c.want)
 		}

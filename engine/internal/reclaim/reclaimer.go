@@ -53,7 +53,7 @@ const (
 	// MaxInterval is the longest time between two passes while writes go on, and maxIntervalWhenLow the same when space is low.
 	MaxInterval, maxIntervalWhenLow = 4 * time.Minute, 20 * time.Second
 	// censusBudget is how many entries a pass scans in regions that turn out to have little garbage. The next pass continues
-	// with the other regions.
+	// with the other regions. It is multiplied by Config.MaxCompactions, so that a large machine gets through its large store.
 	censusBudget = 4 << 20
 	// coolDownPerEntry delays the next pass for each such entry, so that frequent passes take little CPU time.
 	coolDownPerEntry = MaxInterval / censusBudget
@@ -145,7 +145,7 @@ type Reclaimer struct {
 	compacted  chan struct{}
 	ingests    sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
 	lines      eventlog.Limiter
-	budget     uint64 // censusBudget; tests lower it
+	budget     uint64 // censusBudget for each compaction that may run; tests lower it
 	repacker   repacker
 	scans      scans
 	departures departures
@@ -174,6 +174,7 @@ type Reclaimer struct {
 // New returns a Reclaimer that is not running yet.
 func New(cfg Config) *Reclaimer {
 	r := &Reclaimer{Config: cfg, wake: make(chan struct{}, 1), compacted: make(chan struct{}, 1), budget: censusBudget}
+	r.budget *= uint64(max(cfg.MaxCompactions, 1))
 	r.repacker.wake = make(chan struct{}, 1)
 	r.Rewrites.damage = cfg.Damage
 	r.written.Store(true) // an earlier process run may have left garbage
@@ -325,7 +326,7 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	l.changed, l.left = p.postponed, p.regions
 	l.ended, l.room = r.State.Now(), r.room()
 	l.flushed, r.repacker.repacked = r.usageOf(r.DB.Metrics()).flushed, false
-	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
+	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry/time.Duration(max(r.MaxCompactions, 1))
 	if p.large {
 		l.due = l.ended + MaxInterval // every pass over a large store flushes
 	}

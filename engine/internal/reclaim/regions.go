@@ -105,7 +105,7 @@ type census struct {
 const censusStep = 2048
 
 // takeCensus scans the keys of a range, those in memtables included.
-func (p *pass) takeCensus(ctx context.Context, inv *lsm.Inventory, r lsm.Range) (c census, err error) {
+func (p *pass) takeCensus(ctx context.Context, r lsm.Range) (c census, err error) {
 	var scanned uint64
 	for rest := r; bytes.Compare(rest.Lo, rest.Hi) < 0 && ctx.Err() == nil; {
 		began := p.State.Now()
@@ -128,6 +128,10 @@ func (p *pass) takeCensus(ctx context.Context, inv *lsm.Inventory, r lsm.Range) 
 		}
 	}
 	// A table may hold an old entry beside the new entry, because a view needed it. No scan sees the old entry.
+	inv, err := lsm.TakeWithin(p.DB, r)
+	if err != nil {
+		return c, err
+	}
 	var inTables uint64
 	for i := range inv.Tables {
 		if t := &inv.Tables[i]; r.Contains(t.Range) {
@@ -164,12 +168,25 @@ func (c *census) addLiveRows(db *pebble.DB, r lsm.Range) (end []byte, err error)
 
 // inputsOf returns the tables that a compaction of r reads, and the keys that it rewrites in the last level. Those keys may reach
 // far beyond r, because Pebble merges a whole table with everything below it.
-func inputsOf(inv *lsm.Inventory, r lsm.Range) (inputs []lsm.Table, bottom lsm.Range) {
+func inputsOf(db *pebble.DB, r lsm.Range) (inputs []lsm.Table, bottom lsm.Range, err error) {
+	return inputsAmong(func(level int, keys lsm.Range) (*lsm.Inventory, error) { return lsm.TakeLevel(db, level, keys) }, r)
+}
+
+// inputsAmong is inputsOf. list returns at least the tables of a level that overlap some keys.
+func inputsAmong(list func(level int, keys lsm.Range) (*lsm.Inventory, error), r lsm.Range) (inputs []lsm.Table, bottom lsm.Range, _ error) {
 	asked := lsm.Range{Lo: r.Lo, Hi: lsm.KeyAfter(r.Hi)} // Pebble includes the end
 	bottom = r
-	for above, rest := r, inv.Tables; len(rest) > 0; {
-		n := sort.Search(len(rest), func(i int) bool { return rest[i].Level > rest[0].Level })
-		level, pushed := rest[:n], r // pushed covers the tables that go down from this level
+	above := r
+	for number := range lsm.LastLevel + 1 {
+		keys := asked.Hull(above)
+		if number == 0 {
+			keys = lsm.Range{Lo: []byte{layout.SpaceLocal}, Hi: []byte{layout.DataEnd}}
+		}
+		inv, err := list(number, keys)
+		if err != nil {
+			return nil, bottom, err
+		}
+		level, pushed := inv.Tables, r // pushed covers the tables that go down from this level
 		for grown := true; grown; {
 			grown = false
 			for i := range level {
@@ -193,9 +210,8 @@ func inputsOf(inv *lsm.Inventory, r lsm.Range) (inputs []lsm.Table, bottom lsm.R
 		} else {
 			above = above.Hull(pushed)
 		}
-		rest = rest[n:]
 	}
-	return inputs, bottom
+	return inputs, bottom, nil
 }
 
 // spaceToCompact estimates how many bytes a compaction of the inputs writes before it frees any. inline comes from the census of

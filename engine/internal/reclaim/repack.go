@@ -297,22 +297,22 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	if !r.maySort(ctx) {
 		return errSortLater
 	}
-	inv, err := lsm.Take(r.DB)
+	inv, err := lsm.TakeWithin(r.DB, keys)
 	if err != nil {
 		return err
 	}
 	// Pebble includes the end of a range, and would compact the table that begins there too.
 	var asked lsm.Range
 	for i := range inv.Tables {
-		if t := &inv.Tables[i]; keys.Contains(t.Range) || t.LastLevel && t.Overlaps(keys) {
+		if t := &inv.Tables[i]; keys.Contains(t.Range) || t.LastLevel {
 			asked = asked.Hull(t.Range)
 		}
 	}
 	if asked.Hi == nil {
 		return errUnsortable
 	}
-	inputs, bottom := inputsOf(inv, asked)
-	if err := r.checkSort(inv, bottom, sizeOf(inputs)); err != nil {
+	bottom, err := r.checkSort(asked)
+	if err != nil {
 		return err
 	}
 	r.deferrable.Add(1)
@@ -326,16 +326,25 @@ func (r *Reclaimer) sortValues(ctx context.Context, keys lsm.Range) error {
 	return err
 }
 
-// checkSort returns an error unless a compaction may rewrite a range, and with it so many bytes.
-func (r *Reclaimer) checkSort(inv *lsm.Inventory, keys lsm.Range, size uint64) error {
-	if r.Damage.TableIn(inv, keys) != "" {
-		return errUnsortable
+// checkSort returns the keys that a compaction of a range rewrites in the last level, or an error if it must not copy them.
+func (r *Reclaimer) checkSort(keys lsm.Range) (bottom lsm.Range, err error) {
+	inputs, bottom, err := inputsOf(r.DB, keys)
+	if err != nil {
+		return bottom, err
 	}
+	inv, err := lsm.TakeWithin(r.DB, bottom)
+	if err != nil {
+		return bottom, err
+	}
+	if r.Damage.TableIn(inv, bottom) != "" {
+		return bottom, errUnsortable
+	}
+	size := sizeOf(inputs)
 	fits := size <= r.viewRoom() && r.checkReaders(size, size) == nil
 	if !fits || r.Space.Check(freespace.Deferrable, 2*size) != nil { // half is left to new writes
-		return errSortLater
+		return bottom, errSortLater
 	}
-	return nil
+	return bottom, nil
 }
 
 // stripe has what a repack would copy and delete, in uncompressed bytes of values.

@@ -186,18 +186,13 @@ func (r *Reclaimer) mergeFiles(ctx context.Context, shares bool) (merged bool) {
 // mergeLocal merges all tables of the local space, which is the range keys. Its records cannot be moved, because newer ones may be outside
 // of Pebble. Instead, it deletes a key that never exists at each end. A compaction of those tombstones takes all tables between them.
 func (r *Reclaimer) mergeLocal(ctx context.Context, keys lsm.Range) error {
-	inv, err := lsm.Take(r.DB)
-	if err != nil {
-		return err
-	}
-	inputs, bottom := inputsOf(inv, keys)
-	if err := r.checkSort(inv, bottom, sizeOf(inputs)); err != nil {
+	if _, err := r.checkSort(keys); err != nil {
 		return err
 	}
 	r.deferrable.Add(1)
 	defer r.deferrable.Add(-1)
 	first, last := []byte{layout.SpaceLocal, 0}, []byte{layout.SpaceLocal, 0xff}
-	err = r.writeUnlogged(ctx, func(b *pebble.Batch) error { return errors.Join(b.Delete(first, nil), b.Delete(last, nil)) })
+	err := r.writeUnlogged(ctx, func(b *pebble.Batch) error { return errors.Join(b.Delete(first, nil), b.Delete(last, nil)) })
 	if err != nil {
 		return err
 	}

@@ -272,16 +272,14 @@ func firstReadable(n int, ok func(int) bool) int {
 
 // checkLocal calls checkFile for all tables of the local space.
 func (s *salvager) checkLocal() error {
-	inv, release, err := lsm.Pin(s.DB)
+	inv, release, err := lsm.PinWithin(s.DB, lsm.Range{Lo: []byte{layout.SpaceLocal}, Hi: []byte{layout.DataStart}})
 	if err != nil {
 		return err
 	}
 	defer release()
 	for i := range inv.Tables {
-		if t := &inv.Tables[i]; t.Lo[0] < layout.DataStart {
-			if err := s.checkFile(t.File); err != nil {
-				return err
-			}
+		if err := s.checkFile(inv.Tables[i].File); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -378,7 +376,7 @@ func (s *salvager) data(names []string) (lost int, err error) {
 // widen extends a range until no damaged table crosses one of its ends. Pebble cannot cut a damaged table, so damaged tables
 // that overlap must be replaced together.
 func (s *salvager) widen(r lsm.Range) (lsm.Range, error) {
-	inv, release, err := lsm.Pin(s.DB)
+	inv, release, err := lsm.PinWithin(s.DB, lsm.Range{Lo: []byte{layout.DataStart}, Hi: []byte{layout.DataEnd}})
 	if err != nil {
 		return r, err
 	}
