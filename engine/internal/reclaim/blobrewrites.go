@@ -37,8 +37,17 @@ type BlobRewrites struct {
 		input  string  // the name of the file that is being rewritten, or empty
 		err    error   // why rewrites have stopped early
 
+		slack     float64 // see usage; 0 until it is known
+		mostDepth int     // Config.MostBlobDepth
+
 		sorted []*lsm.Range // compactions of the last level within one of these ranges are to copy their values
 	}
+}
+
+func (w *BlobRewrites) setSlack(slack float64, mostDepth int) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.slack, w.mu.mostDepth = slack, mostDepth
 }
 
 // sortWithin makes compactions within a range copy their values, until the caller calls end.
@@ -74,6 +83,9 @@ func (w *BlobRewrites) Govern(po *pebble.Options) {
 		damaged := w.damage.HasDamagedBlobs()
 		w.mu.Lock()
 		defer w.mu.Unlock()
+		// Repacks that tolerate more garbage come later, and compactions must not copy the same values just before them.
+		raised := min(int(float64(p.MaxBlobReferenceDepth)*w.mu.slack), w.mu.mostDepth)
+		p.MaxBlobReferenceDepth = max(p.MaxBlobReferenceDepth, raised)
 		if damaged {
 			p.MaxBlobReferenceDepth = math.MaxInt32
 		} else if w.overdue.Load() {

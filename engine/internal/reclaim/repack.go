@@ -144,6 +144,7 @@ func (r *Reclaimer) NoteFlush() { ctxutil.Poke(r.repacker.wake) }
 func (r *Reclaimer) Follow(m *pebble.Metrics) {
 	u := r.usageOf(m)
 	large := u.live >= float64(leastScale*r.MemTableBytes) // in a small store, one compaction frees the files whose values it copies
+	r.Rewrites.setSlack(u.slack, int(r.MostBlobDepth))
 	r.Rewrites.overdue.Store(large && u.garbage > overdueFrom*u.scale)
 }
 

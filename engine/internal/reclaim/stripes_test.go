@@ -64,6 +64,23 @@ func TestCompactionsPostponeCopiesWhileThereIsTooMuchGarbage(t *testing.T) {
 	}
 }
 
+func TestTheDepthLimitRisesWithTheToleratedGarbage(t *testing.T) {
+	r := newReclaimer(t)
+	var po pebble.Options
+	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
+		return pebble.ValueSeparationPolicy{MaxBlobReferenceDepth: 100}
+	}
+	r.Rewrites.Govern(&po)
+	r.room()
+	for most, want := range map[int64]int{4096: 277, 200: 200} {
+		r.MostBlobDepth = most
+		r.Follow(&pebble.Metrics{})
+		if got := po.Experimental.ValueSeparationPolicy().MaxBlobReferenceDepth; got != want {
+			t.Errorf("on an empty disk, and with at most %d files, the depth limit is %d", most, got)
+		}
+	}
+}
+
 func TestFilesEndAtTheTablesOfAKeyspaceThatHasAnEdge(t *testing.T) {
 	const rows = "\x02_etcd/a/01234567/"
 	r := newReclaimer(t)
