@@ -52,8 +52,11 @@ var (
 	ErrNotStaged = tableset.ErrNotStaged
 )
 
-// trackedShare is the part of the block cache's size that all write trackers may use together, 8 MiB by default.
+// trackedShare is the part of the block cache's size that all write trackers may use together.
 const trackedShare = 32
+
+// trackedBytes grows with the store as the block cache does. By default that is from 8 MiB up to 1/256 of the memory.
+func (s *sizes) trackedBytes() int { return int(s.cacheBytes.Load() / trackedShare) }
 
 // assembleTransfers creates the parts behind this file. Pebble must be open.
 func (e *Engine) assembleTransfers() {
@@ -62,7 +65,7 @@ func (e *Engine) assembleTransfers() {
 	e.staged.Limit = uint64(o.StagingBytes)
 	e.views = read.NewViews(e.reader,
 		&chunk.Builder{Gate: o.Gate, ReadError: e.damage.ReadError, Chunks: m.chunksBuilt, Bytes: m.chunkBytesBuilt})
-	e.trackers = &tracker.Set{Budget: int(o.CacheBytes / trackedShare), State: e.state, RecoveryID: e.recoveryID, ApproxBytes: e.ApproxBytes}
+	e.trackers = &tracker.Set{Budget: e.sizes.trackedBytes, State: e.state, RecoveryID: e.recoveryID, ApproxBytes: e.ApproxBytes}
 	e.ingester = &ingest.Ingester{
 		DB: e.db, Dir: e.dir, State: e.state, Damage: e.damage, Rows: e.rows, Gaps: &e.gaps, Trackers: e.trackers,
 		Reclaimer: e.reclaimer, FlushAll: e.checkpoints.FlushAll, Prepare: e.checkpoints.PrepareIngestion, Announce: e.views.Announce,

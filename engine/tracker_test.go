@@ -4,6 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -82,11 +84,29 @@ func TestATrackerMissesNoWrite(t *testing.T) {
 					}
 				}
 			}
-			if n := e.TrackedBytes(); n == 0 || n > e.trackers.Budget {
-				t.Fatalf("%d bytes of %d", n, e.trackers.Budget)
+			if n := e.TrackedBytes(); n == 0 || n > e.trackers.Budget() {
+				t.Fatalf("%d bytes of %d", n, e.trackers.Budget())
 			}
 		}
 		mustClose(t, e)
+	}
+}
+
+func TestTheMemoryOfTrackersFollowsTheStore(t *testing.T) {
+	o := testOptions(t, NewMemFS())
+	o.CacheBytes, o.MaxCacheBytes = 32<<20, 16<<30
+	e := mustOpen(t, o)
+	defer mustClose(t, e)
+	s := newSizes(e.opts, e.blobDepth) // the engine's own belong to its checkpoints
+	s.cache = pebble.NewCache(o.MaxCacheBytes)
+	defer s.cache.Unref()
+	if got := e.trackers.Budget(); got < 1<<20 || got > 2<<20 {
+		t.Errorf("an empty store gives its trackers %d bytes", got)
+	}
+	for storeBytes, want := range map[int64]int{1 << 30: 32 << 20, 4 << 40: 512 << 20} {
+		if s.resize(storeBytes, 0); s.trackedBytes() != want {
+			t.Errorf("a store of %d bytes gives its trackers %d, want %d", storeBytes, s.trackedBytes(), want)
+		}
 	}
 }
 

@@ -25,7 +25,7 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 	f := promutil.With(reg)
 	f.GaugeFunc("shardd_backup_tracked_bytes",
-		"Memory used to track the keys written since the last backups. When it reaches 1/32 of `cache`, keys are merged into "+
+		"Memory used to track the keys written since the last backups. When it reaches 1/32 of the block cache, keys are merged into "+
 			"ranges and the next backup reads more data. To avoid that, back up more often.",
 		func() float64 { return float64(e.TrackedBytes()) })
 	f.GaugeFunc("shardd_backup_archive_kept_bytes",

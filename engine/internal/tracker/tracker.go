@@ -46,12 +46,14 @@ const (
 	freshShare = 8
 	// maxJoined is the most spans that are joined into one. Each such group costs a lookup in the indexes of the tables.
 	maxJoined = 256
+	// chunkBytes ends a part of the shared list, so that no writer has to wait while a long list is copied.
+	chunkBytes = 1 << 20
 )
 
 // Set holds the WriteTrackers of a store. Fill in the exported fields before use. While no tracker is open, a commit costs two
 // atomic additions.
 type Set struct {
-	Budget      int // bytes for all trackers together
+	Budget      func() int // bytes for all trackers together; it may change
 	State       *lifecycle.State
 	RecoveryID  func() uint64              // changes with each recovery of lost quorums
 	ApproxBytes func(lo, hi []byte) uint64 // estimates the stored bytes of a range
@@ -67,8 +69,11 @@ type Set struct {
 	folding  sync.Mutex
 	mu       struct {
 		sync.Mutex
-		open  map[*WriteTracker]int // with the bytes of their spans
-		fresh spanList              // the shared list, in the order of writing
+		open map[*WriteTracker]int // with the bytes of their spans
+		// The shared list is earlier and then fresh, in the order of writing. Bytes in them never change.
+		earlier      []spanList
+		earlierBytes int
+		fresh        spanList
 	}
 }
 
@@ -105,7 +110,7 @@ func (ts *Set) Track(ctx context.Context, span wire.Span) (*WriteTracker, error)
 func (ts *Set) Bytes() int {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	n := len(ts.mu.fresh)
+	n := ts.mu.earlierBytes + len(ts.mu.fresh)
 	for _, size := range ts.mu.open {
 		n += size
 	}
@@ -115,21 +120,33 @@ func (ts *Set) Bytes() int {
 // Written returns the parts of a span that may have been written. ok is false if the tracker cannot tell, because it is closed,
 // it does not cover the span, or lost quorums were recovered. A recovery may remove rows that this store has never had.
 func (t *WriteTracker) Written(span wire.Span) (written wire.Spans, ok bool) {
-	t.set.folding.Lock()
-	defer t.set.folding.Unlock()
-	t.set.foldLocked()
-	if t.closed.Load() || !(wire.Spans{t.span}).Covers(span) || t.recovery != t.set.RecoveryID() {
+	ts := t.set
+	ts.folding.Lock()
+	defer ts.folding.Unlock()
+	if len(t.written) <= chunkBytes { // a backup asks for each shard, and each fold copies the whole list
+		ts.foldLocked()
+	}
+	ts.mu.Lock()
+	unfolded := append(slices.Clone(ts.mu.earlier), ts.mu.fresh)
+	ts.mu.Unlock()
+	if t.closed.Load() || !(wire.Spans{t.span}).Covers(span) || t.recovery != ts.RecoveryID() {
 		return nil, false
 	}
-	for rest := t.written; len(rest) > 0; {
-		var s wire.Span
-		if s, rest = rest.next(); bytes.Compare(s.Start, span.End) >= 0 {
-			break
-		} else if s, ok := s.Within(span.Start, span.End); ok {
+	take := func(s wire.Span) {
+		if s, ok := s.Within(span.Start, span.End); ok {
 			written = append(written, s) // safe to share: a list is replaced, never changed
 		}
 	}
-	return written, true
+	var s wire.Span
+	for rest := t.written; len(rest) > 0 && bytes.Compare(rest.start(), span.End) < 0; take(s) {
+		s, rest = rest.next()
+	}
+	for _, rest := range unfolded {
+		for ; len(rest) > 0; take(s) {
+			s, rest = rest.next()
+		}
+	}
+	return wire.Union(written), true
 }
 
 // Close ends the tracker. It may be called more than once, and after the engine was closed.
@@ -140,8 +157,15 @@ func (t *WriteTracker) Close() {
 	t.closed.Store(true)
 	if delete(ts.mu.open, t); len(ts.mu.open) == 0 {
 		ts.active.Store(false)
-		ts.mu.fresh = nil
+		ts.takeSharedLocked()
 	}
+}
+
+// takeSharedLocked empties the shared list, and returns its parts. The caller holds mu.
+func (ts *Set) takeSharedLocked() []spanList {
+	parts := append(ts.mu.earlier, ts.mu.fresh)
+	ts.mu.earlier, ts.mu.earlierBytes, ts.mu.fresh = nil, 0, nil
+	return parts
 }
 
 func (ts *Set) enter() (epoch uint32) {
@@ -186,9 +210,12 @@ func (ts *Set) BeginSpan(span pebble.KeyRange) (epoch uint32) {
 
 // unlockAndFold releases mu, and starts folding the shared list if the list is long. Writers never wait for the folding.
 func (ts *Set) unlockAndFold() {
-	size, limit := len(ts.mu.fresh), ts.Budget/freshShare
+	size, limit := ts.mu.earlierBytes+len(ts.mu.fresh), ts.Budget()/freshShare
 	if size > 4*limit {
+		ts.takeSharedLocked()
 		ts.mu.fresh = spanList(nil).add(allData())
+	} else if len(ts.mu.fresh) >= chunkBytes {
+		ts.mu.earlier, ts.mu.earlierBytes, ts.mu.fresh = append(ts.mu.earlier, ts.mu.fresh), size, nil
 	}
 	ts.mu.Unlock()
 	if size < limit || ts.running.Load() {
@@ -210,16 +237,16 @@ func (ts *Set) unlockAndFold() {
 // foldLocked empties the shared list into the trackers. The caller holds folding.
 func (ts *Set) foldLocked() {
 	ts.mu.Lock()
-	fresh, open := ts.mu.fresh, slices.Collect(maps.Keys(ts.mu.open))
-	ts.mu.fresh = nil
+	parts, open := ts.takeSharedLocked(), slices.Collect(maps.Keys(ts.mu.open))
 	ts.mu.Unlock()
+	fresh := slices.Concat(parts...)
 	if len(fresh) == 0 {
 		return
 	}
 	order := fresh.sorted()
 	for _, t := range open {
 		t.written = t.written.union(fresh, order, t.span)
-		for len(t.written) > ts.Budget/len(open) && ts.coarsen(&t.written) {
+		for len(t.written) > ts.Budget()/len(open) && ts.coarsen(&t.written) {
 		}
 		ts.mu.Lock()
 		if !t.closed.Load() {
