@@ -49,8 +49,6 @@ const (
 	roundsPerGroup = 64
 	// maxTimeSpans bounds the spans in an index. Beyond it, the oldest two are joined.
 	maxTimeSpans = 32
-	// roundsAtOnce is how many indexes are read at the same time.
-	roundsAtOnce = 16
 )
 
 // Timeline identifies one unbroken history of a cluster. It is never 0.
@@ -352,9 +350,9 @@ type readResult struct {
 	err   error
 }
 
-// readRounds reads the first roundsAtOnce of some indexes.
+// readRounds reads the first requestsAtOnce of some indexes.
 func readRounds(ctx context.Context, s Storage, t Timeline, first, last uint64) []readResult {
-	results := make([]readResult, min(last+1-first, roundsAtOnce))
+	results := make([]readResult, min(last+1-first, requestsAtOnce))
 	var reads sync.WaitGroup
 	for i := range results {
 		reads.Go(func() { results[i].round, results[i].err = ReadRound(ctx, s, t, first+uint64(i)) })
@@ -480,7 +478,7 @@ func deleteFiles(ctx context.Context, s Storage, dir string) error {
 		return err
 	}
 	var deletions errgroup.Group
-	deletions.SetLimit(roundsAtOnce)
+	deletions.SetLimit(requestsAtOnce)
 	last := len(entries) - 1
 	for _, e := range entries[:last] {
 		deletions.Go(func() error { return s.Delete(ctx, dir+"/"+e.Name) })

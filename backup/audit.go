@@ -20,6 +20,7 @@ import (
 //
 // A timeline is checked in parts, each of which is a base or the rounds of ten groups. An audit takes all parts that the newest restore
 // point needs. It spends a fixed budget on the others, the least recently checked first, and reports how old its knowledge of them is.
+// A base with many pages would not fit into one audit, so each audit goes on where the last one has stopped.
 
 const (
 	// roundsPerPart is the rounds of the groups whose names differ only in the last digit, so that one listing has them all.
@@ -46,10 +47,15 @@ type partID struct {
 type part struct {
 	partID
 	needed  bool      // by the newest restore point
-	checked time.Time // zero: never
-	pages   int       // of the last check
+	visited time.Time // by the last audit that has worked on it
+	checked time.Time // since when all of it was checked; zero: never
+	pages   int       // of the last visit
 
-	lost   error // of a base
+	// These are for a base.
+	lost      error
+	nextPage  int
+	passBegan time.Time // when its first page was checked
+
 	groups [roundsPerPart / roundsPerGroup]auditedGroup
 }
 
@@ -154,12 +160,15 @@ func (a *Auditor) divide(bases []Base, last uint64, current string) (parts []*pa
 }
 
 func (a *Auditor) checkParts(ctx context.Context, s Storage, parts []*part, oldest Base, last uint64) error {
-	slices.SortStableFunc(parts, func(a, b *part) int { return a.checked.Compare(b.checked) })
+	slices.SortStableFunc(parts, func(a, b *part) int { return a.visited.Compare(b.visited) })
 	began, spent, rows := time.Now(), 0, NewInventory(s) // incremental backups share folders
 	for _, p := range parts {
 		isGrowing := p.base == "" && p.round+roundsPerPart > last
-		if p.pages > cheapPages && began.Sub(p.checked) < costlyPause && !isGrowing || !p.needed && (spent >= olderPages || time.Since(began) > olderTime) {
+		if p.pages > cheapPages && began.Sub(p.visited) < costlyPause && !isGrowing || !p.needed && (spent >= olderPages || time.Since(began) > olderTime) {
 			continue
+		}
+		if p.nextPage == 0 {
+			p.passBegan = began
 		}
 		var err error
 		if p.base != "" {
@@ -170,7 +179,10 @@ func (a *Auditor) checkParts(ctx context.Context, s Storage, parts []*part, olde
 		if err != nil {
 			return err
 		}
-		p.checked = began
+		p.visited = began
+		if p.nextPage == 0 || p.lost != nil {
+			p.checked = p.passBegan
+		}
 		if !p.needed {
 			spent += max(p.pages, 1)
 		}
@@ -239,7 +251,7 @@ func findHoles(ctx context.Context, v *Inventory, t Timeline, from, to, firstPoi
 
 func (p *part) auditBase(ctx context.Context, v *Inventory) error {
 	before := v.pages
-	err := checkBase(ctx, v, p.base)
+	err := p.checkNextPages(ctx, v)
 	if err != nil && !isLost(err) {
 		return err
 	}
@@ -250,12 +262,38 @@ func (p *part) auditBase(ctx context.Context, v *Inventory) error {
 	return nil
 }
 
-func checkBase(ctx context.Context, v *Inventory, id string) error {
-	m, err := ReadListed(ctx, v.storage, id)
+// checkNextPages checks a base, or as many of its pages as the budget allows. It stays at a page that lacks something.
+func (p *part) checkNextPages(ctx context.Context, v *Inventory) error {
+	m, err := ReadListed(ctx, v.storage, p.base)
 	if err != nil {
 		return err
 	}
-	return v.CheckRows(ctx, m.Files(), m.KeyID)
+	if len(m.Pages) == 0 {
+		return v.CheckRows(ctx, m, Span{})
+	}
+	for limit := v.pages + olderPages; p.nextPage < len(m.Pages); p.nextPage++ {
+		if v.pages >= limit {
+			return nil
+		}
+		v.pages++
+		if err := v.CheckRows(ctx, m, m.Pages[p.nextPage].Span); err != nil {
+			return err
+		}
+	}
+	p.nextPage = 0
+	return nil
+}
+
+// recheckBase checks a base that an audit has marked. It believes the mark if the base is too large for that.
+func recheckBase(ctx context.Context, s Storage, id string) error {
+	m, err := ReadListed(ctx, s, id)
+	if err == nil {
+		err = checkRowsBriefly(ctx, s, m)
+	}
+	if errors.Is(err, errTimeIsUp) {
+		return damaged("backup "+id, "an audit has missed one of its files")
+	}
+	return err
 }
 
 // cutAtHole shortens a stretch to the points before its first marked hole, and returns the cause as lost. A mark is only a hint,
@@ -264,7 +302,7 @@ func (st *stretch) cutAtHole(ctx context.Context, s Storage, marks []Entry) (los
 	t, last := st.history.Timeline, st.end.Round
 	for _, mark := range marks {
 		if mark.Name == st.base.ID {
-			if err := checkBase(ctx, NewInventory(s), st.base.ID); isLost(err) {
+			if err := recheckBase(ctx, s, st.base.ID); isLost(err) {
 				st.end = Point{}
 				return err, nil
 			} else if err != nil {

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -35,6 +36,27 @@ func openDir(t *testing.T, dir string) Storage {
 	s := must(Open(".", Access{Dir: dir}))
 	t.Cleanup(func() { s.Close() })
 	return s
+}
+
+func filesOf(t *testing.T, s Storage, m *Manifest) []File {
+	return collect(m.Files(t.Context(), s, Span{}))
+}
+
+// garbageOf returns the sorted names of the garbage, or those that were found before an error.
+func garbageOf(ctx context.Context, s Storage, cluster, first, last string) (names []string, _ error) {
+	garbage, err := FindGarbage(ctx, s, cluster, first, last, archiveBegun)
+	if err != nil {
+		return nil, err
+	}
+	var mu sync.Mutex
+	err = garbage.Each(ctx, func(name string) error {
+		mu.Lock()
+		defer mu.Unlock()
+		names = append(names, name)
+		return nil
+	})
+	slices.Sort(names)
+	return names, err
 }
 
 type model map[string]Row
@@ -73,7 +95,7 @@ func (m model) backUp(t *testing.T, s Storage, n, cut int, earlier []File) *Mani
 func (m model) expectIn(t *testing.T, s Storage, id string) {
 	t.Helper()
 	n := 0
-	for _, f := range must(ReadManifest(t.Context(), s, id)).Files() {
+	for _, f := range filesOf(t, s, must(ReadManifest(t.Context(), s, id))) {
 		check(verifyFile(t.Context(), s, f))
 		check(ReadFile(t.Context(), s, f, func(r Row) error {
 			if want := m[string(r.Key)]; r.Version != want.Version || r.Expiry != want.Expiry || !bytes.Equal(r.Value, want.Value) {
@@ -95,10 +117,10 @@ func TestEveryKeptBackupStaysWhole(t *testing.T) {
 	drop := func(id string) {
 		check(DeleteManifest(t.Context(), s, id))
 		delete(kept, id)
-		if others := must(Garbage(t.Context(), s, "another", "", last.ID, archiveBegun)); len(others) > 0 {
+		if others := must(garbageOf(t.Context(), s, "another", "", last.ID)); len(others) > 0 {
 			t.Fatalf("another cluster would delete %v", others)
 		}
-		for _, name := range must(Garbage(t.Context(), s, "c", "", id, archiveBegun)) {
+		for _, name := range must(garbageOf(t.Context(), s, "c", "", id)) {
 			check(s.Delete(t.Context(), name))
 		}
 		for id, m := range kept {
@@ -113,12 +135,12 @@ func TestEveryKeptBackupStaysWhole(t *testing.T) {
 			now.put(i, "", 0, 0)
 		}
 		older := slices.Sorted(maps.Keys(kept))
-		last = now.backUp(t, s, n, 50+n/7*60, last.Files())
+		last = now.backUp(t, s, n, 50+n/7*60, filesOf(t, s, last))
 		now.expectIn(t, s, "")
 		if added := last.info().AddedBytes; n == 2 && added > 0 || n == 1 && added > 300 {
 			t.Errorf("backup %d adds %d bytes", n, added)
 		}
-		diffs += len(slices.DeleteFunc(last.Files(), func(f File) bool { return f.Diff.Path == "" }))
+		diffs += len(slices.DeleteFunc(filesOf(t, s, last), func(f File) bool { return f.Diff.Path == "" }))
 		if kept[last.ID] = maps.Clone(now); len(older) > 2 {
 			drop(older[rng.IntN(len(older))])
 		}
@@ -162,7 +184,7 @@ func TestAnyDamageIsFound(t *testing.T) {
 	check(os.CopyFS(dir, os.DirFS("testdata/format1")))
 	s := openDir(t, dir)
 	m := must(ReadManifest(t.Context(), s, ""))
-	f := m.Files()[0]
+	f := filesOf(t, s, m)[0]
 	for _, o := range f.objects() {
 		path := filepath.Join(dir, o.Path)
 		good := must(os.ReadFile(path))
@@ -189,7 +211,7 @@ func TestAnyDamageIsFound(t *testing.T) {
 	if _, err := ReadManifest(t.Context(), s, ""); !errors.Is(err, ErrDamaged) {
 		t.Errorf("edited manifest: %v", err)
 	}
-	if names, err := Garbage(t.Context(), s, "c", "", m.ID, archiveBegun); err == nil {
+	if names, err := garbageOf(t.Context(), s, "c", "", m.ID); err == nil {
 		t.Errorf("beside a damaged manifest, %v count as garbage", names)
 	}
 }

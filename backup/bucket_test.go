@@ -65,10 +65,10 @@ func TestAWrongResponseCostsNoBackup(t *testing.T) {
 			s, ctx := openS3(t, a), t.Context()
 			first, second := sample()
 			old := first.backUp(t, s, 1, 4, nil)
-			newest := second.backUp(t, s, 2, 4, old.Files())
+			newest := second.backUp(t, s, 2, 4, filesOf(t, s, old))
 			dropped := first.backUp(t, s, 3, 4, nil)
 			check(DeleteManifest(ctx, s, dropped.ID))
-			want := must(Garbage(ctx, s, "c", "", dropped.ID, archiveBegun))
+			want := must(garbageOf(ctx, s, "c", "", dropped.ID))
 			for at, requests := 0, 1; at < requests; at++ {
 				requests = 0
 				server.SetHook(func(w http.ResponseWriter, r *http.Request, _ string) bool {
@@ -78,7 +78,7 @@ func TestAWrongResponseCostsNoBackup(t *testing.T) {
 					}
 					return wrong
 				})
-				if garbage, err := Garbage(ctx, s, "c", "", dropped.ID, archiveBegun); err == nil && !slices.Equal(garbage, want) {
+				if garbage, err := garbageOf(ctx, s, "c", "", dropped.ID); err == nil && !slices.Equal(garbage, want) {
 					t.Errorf("%s at request %d: the garbage is %v, want %v", name, at, garbage, want)
 				}
 				if m, err := ReadManifest(ctx, s, ""); errors.Is(err, fs.ErrNotExist) || err == nil && m.ID != newest.ID {
@@ -100,12 +100,12 @@ func TestAnOutageThatLooksEmptyCostsNoBackup(t *testing.T) {
 	rows, _ := sample()
 	dropped := rows.backUp(t, s, 1, 4, nil)
 	older := rows.backUp(t, s, 2, 4, nil)
-	newest := rows.backUp(t, s, 3, 4, dropped.Files())
+	newest := rows.backUp(t, s, 3, 4, filesOf(t, s, dropped))
 	check(DeleteManifest(ctx, s, dropped.ID))
 	ids := []string{dropped.ID, older.ID, newest.ID}
 	searches := map[string]func() error{
 		"garbage": func() error {
-			if garbage, _ := Garbage(ctx, s, "c", "", newest.ID, archiveBegun); len(garbage) > 0 {
+			if garbage, _ := garbageOf(ctx, s, "c", "", newest.ID); len(garbage) > 0 {
 				return fmt.Errorf("%v would be deleted", garbage)
 			}
 			return nil
@@ -168,7 +168,7 @@ func TestAListedManifestThatCannotBeReadIsNotPassedOver(t *testing.T) {
 		}
 		return cached
 	})
-	if garbage, err := Garbage(t.Context(), s, "c", "", m.ID, archiveBegun); err == nil || errors.Is(err, fs.ErrNotExist) {
+	if garbage, err := garbageOf(t.Context(), s, "c", "", m.ID); err == nil || errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("garbage %v, %v", garbage, err)
 	}
 }

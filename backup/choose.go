@@ -269,9 +269,9 @@ func (c *chooser) sourceOf(ctx context.Context, h *History, point *Round, id str
 		}
 		if err == nil {
 			incomplete = cmp.Or(incomplete, source)
-			err = NewInventory(c.storage).CheckRows(ctx, m.Files(), m.KeyID)
+			err = checkRowsBriefly(ctx, c.storage, m)
 		}
-		if err == nil {
+		if err == nil || errors.Is(err, errTimeIsUp) { // a restore checks all files before it writes (H14)
 			if lost != nil {
 				source.Notes = []string{"the restore builds on an older backup, because " + lost.Error()}
 			}

@@ -105,7 +105,7 @@ func TestSumsWithoutTotalsAreBuiltOn(t *testing.T) {
 	check(os.CopyFS(dir, os.DirFS("testdata/format1")))
 	s := openDir(t, dir)
 	_, m := sample()
-	earlier := must(ReadManifest(t.Context(), s, "")).Files()
+	earlier := filesOf(t, s, must(ReadManifest(t.Context(), s, "")))
 	m.put(3, "changed", 20, 0)
 	if files, _ := m.writeChanged(t, s, 3, earlier, []Span{keysOf(3, 4)}); files[0].Data != earlier[0].Data {
 		t.Errorf("%+v does not build on %+v", files[0], earlier[0])

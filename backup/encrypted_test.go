@@ -99,10 +99,10 @@ func TestAnEncryptedBackupHasNoClearText(t *testing.T) {
 	dir := t.TempDir()
 	location, s := openWithKeys(t, dir, goldenKey)
 	first, second := sample()
-	m := second.backUp(t, s, 2, 50, first.backUp(t, s, 1, 50, nil).Files())
+	m := second.backUp(t, s, 2, 50, filesOf(t, s, first.backUp(t, s, 1, 50, nil)))
 	check(WriteProgress(t.Context(), s, m))
 	second.expectIn(t, location, "")
-	if present := must(Present(t.Context(), s, m.Shards)); len(present) != len(m.Shards) || m.Files()[0].Diff.Path == "" {
+	if present := must(Present(t.Context(), s, m.Shards)); len(present) != len(m.Shards) || filesOf(t, s, m)[0].Diff.Path == "" {
 		t.Errorf("of %v, these are present: %v", m.Shards, present)
 	}
 	for _, name := range objectsIn(dir) {
@@ -247,7 +247,7 @@ func TestAMissingKeyAndDamageAreToldApart(t *testing.T) {
 
 	m := must(ReadManifest(t.Context(), right, ""))
 	names := []string{m.ID + "/" + manifestName}
-	for _, o := range m.Files()[0].objects() {
+	for _, o := range filesOf(t, right, m)[0].objects() {
 		names = append(names, o.Path)
 	}
 	for _, name := range names {
@@ -283,10 +283,10 @@ func TestBackupsWithoutTheirKeyAreNoGarbage(t *testing.T) {
 	rows, _ := sample()
 	own := rows.backUp(t, s, 3, 50, nil)
 	check(DeleteManifest(t.Context(), location, own.ID))
-	if garbage := must(Garbage(t.Context(), openDir(t, dir), "c", "", own.ID, archiveBegun)); len(garbage) > 0 {
+	if garbage := must(garbageOf(t.Context(), openDir(t, dir), "c", "", own.ID)); len(garbage) > 0 {
 		t.Errorf("without any key, %v are garbage", garbage)
 	}
-	for _, name := range must(Garbage(t.Context(), location, "c", "", own.ID, archiveBegun)) {
+	for _, name := range must(garbageOf(t.Context(), location, "c", "", own.ID)) {
 		check(location.Delete(t.Context(), name))
 	}
 	if after := objectsIn(dir); !slices.Equal(before, after) {

@@ -183,10 +183,14 @@ func (c Cursor) BaseFiles(ctx context.Context, s Storage, keys Span) (files []Fe
 			return nil
 		}})
 	}
-	rows := slices.DeleteFunc(m.Files(), func(f File) bool { return !f.Overlaps(keys) })
-	rows = rows[min(max(c.File, 1)-1, uint64(len(rows))):]
-	for _, f := range rows[:min(len(rows), maxBaseFiles)] {
+	for f, err := range m.filesAfter(ctx, s, keys, max(c.File, 1)-1) {
+		if err != nil {
+			return nil, err
+		}
 		files = append(files, f.forFeed(m.KeyID, keys))
+		if len(files) == maxBaseFiles {
+			break
+		}
 	}
 	return files, nil
 }

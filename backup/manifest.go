@@ -16,14 +16,20 @@ import (
 )
 
 const (
-	// Format is the version of the manifest and of the files that it names. The next is 3, because envelopeFormat is 2.
-	Format = 1
+	// A format is the version of a manifest and of the objects that it names. The number 2 is envelopeFormat.
+	flatFormat    = 1 // the manifest names all files
+	indexedFormat = 3 // it has pages or lists (index.go)
 
 	manifestName     = "manifest.json"
 	progressName     = "progress.json"
 	checkpointPrefix = "progress-"
-	maxManifest      = 256 << 20
 	idLayout         = "20060102-150405.000"
+
+	maxManifest = 256 << 20
+	// flatFileBytes is the least that a manifest of flatFormat spends on a full file.
+	flatFileBytes = 470
+	// MaxFlatFiles is the number of files from which a backup certainly needs pages and lists.
+	MaxFlatFiles = maxManifest / flatFileBytes
 )
 
 // Manifest describes a backup completely. An incremental one names objects of earlier backups, but needs no other manifest.
@@ -37,8 +43,11 @@ type Manifest struct {
 	Finished time.Time `json:"finished,omitzero"`
 	Span
 	Totals
-	// Shards cover the span exactly, in key order.
+	// Either Shards or Pages cover the span exactly, in key order. ShardsIn and Files read both.
 	Shards []Shard `json:"shards"`
+	Pages  []Index `json:"pages,omitempty"`
+	// View is that of the first shard, and is set only with Pages.
+	View string `json:"view,omitempty"`
 	// SHA256 is over the compact encoding of all fields above, so white space may change.
 	SHA256 string `json:"sha256,omitempty"`
 
@@ -60,7 +69,14 @@ type Manifest struct {
 
 	// KeyID is the key that the manifest was read with, and so that of all its files. Empty: the backup is not encrypted.
 	KeyID string `json:"-"`
+	// MayPage lets a write move Shards to Pages, which needs cluster version 9.
+	MayPage bool `json:"-"`
+
+	complete bool // it was validated, so its pages must have no gaps either
 }
+
+// IsIndexed reports whether a stored manifest has pages or lists.
+func (m *Manifest) IsIndexed() bool { return m.Format == indexedFormat }
 
 // Origin says where a backup comes from.
 type Origin struct {
@@ -152,6 +168,9 @@ type Shard struct {
 	Unchanged bool `json:"unchanged,omitempty"`
 	// Files are in key order and do not overlap. There are no rows between them.
 	Files []File `json:"files"`
+	// In a backup, a shard has either Files or one list. On its way to a Writer, it has the files and lists of all earlier shards
+	// that share its keys.
+	Lists []FileList `json:"lists,omitempty"`
 }
 
 // File is the rows of a span: those of Data, changed by those of Diff. It has at least one.
@@ -179,9 +198,18 @@ type Object struct {
 }
 
 // Backup returns the id of the backup that has written the object.
-func (o Object) Backup() string {
-	id, _, _ := strings.Cut(o.Path, "/")
+func (o Object) Backup() string { return backupOf(o.Path) }
+
+func backupOf(name string) string {
+	id, _, _ := strings.Cut(name, "/")
 	return id
+}
+
+func (o Object) validate() error {
+	if !fs.ValidPath(o.Path) {
+		return fmt.Errorf("the file %.100q is outside the backup location", o.Path)
+	}
+	return nil
 }
 
 // Key is a key that JSON shows as text, with %XX for % and for what is not printable ASCII.
@@ -218,14 +246,6 @@ func ParseID(id string) (time.Time, error) {
 	return t, nil
 }
 
-// Files returns the files of all shards, in key order.
-func (m *Manifest) Files() (files []File) {
-	for _, sh := range m.Shards {
-		files = append(files, sh.Files...)
-	}
-	return files
-}
-
 func (m Manifest) checksum() string {
 	m.SHA256, m.ConfigurationJSON, m.ConfigurationSHA256 = "", nil, ""
 	m.Origin, m.OriginSHA256 = Origin{}, ""
@@ -235,56 +255,64 @@ func (m Manifest) checksum() string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// validate checks what readers rely on.
+// validate checks what readers rely on. They check pages and lists when they open them.
 func (m *Manifest) validate() error {
-	at := m.Start
-	for i, sh := range m.Shards {
-		if !bytes.Equal(sh.Start, at) || i > 0 && len(at) == 0 {
-			return fmt.Errorf("its shards have a gap or an overlap at %q", at)
-		}
-		for j, f := range sh.Files {
-			if !sh.Covers(f.Span) || j > 0 && sh.Files[j-1].endsAbove(f.Start) {
-				return fmt.Errorf("the keys of %s are out of order or outside the range", f.Data.Path)
-			}
-			if slices.ContainsFunc(f.objects(), func(o Object) bool { return !fs.ValidPath(o.Path) }) {
-				return fmt.Errorf("a file of shard %d is outside the backup location", sh.ID)
-			}
-		}
-		at = sh.End
+	switch {
+	case len(m.Pages) == 0:
+		return validateShards(m.Span, m.Shards)
+	case len(m.Shards) > 0:
+		return errors.New("it has both shards and pages")
 	}
-	if len(m.Shards) == 0 || !bytes.Equal(at, m.End) {
-		return fmt.Errorf("its shards end at %q", at)
-	}
-	return nil
+	return cmp.Or(validateTiling(m.Span, m.Pages), each(m.Pages, Index.validate))
 }
 
 // WriteManifest completes a backup. It sets the format, the totals and the checksum.
 func WriteManifest(ctx context.Context, s Storage, m *Manifest) error {
-	if err := m.validate(); err != nil {
-		return fmt.Errorf("manifest of %s: %w", m.ID, err)
-	}
-	return m.write(ctx, s, manifestName)
+	return m.writeComplete(ctx, s, manifestName)
 }
 
 // WriteProgress notes the manifest of a backup that has all its shards, but may still be cancelled.
 func WriteProgress(ctx context.Context, s Storage, m *Manifest) error {
-	return m.write(ctx, s, progressName)
+	return m.writeComplete(ctx, s, progressName)
 }
 
-// WriteCheckpoint notes the shards that an unfinished backup has so far. A coordinator numbers the checkpoints of its run from 1.
-func WriteCheckpoint(ctx context.Context, s Storage, m *Manifest, run, number uint32) error {
-	name := func(number uint32) string { return fmt.Sprintf("%s%010d-%010d.tmp", checkpointPrefix, run, number) }
-	err := m.write(ctx, s, name(number))
-	if err == nil && number > 1 {
-		_ = s.Delete(ctx, m.ID+"/"+name(number-1)) // else it goes at the end of the job
+func (m *Manifest) writeComplete(ctx context.Context, s Storage, name string) error {
+	if err := m.validate(); err != nil {
+		return fmt.Errorf("manifest of %s: %w", m.ID, err)
 	}
-	return err
+	return m.write(ctx, s, name)
+}
+
+// Checkpoints writes the checkpoints of one coordinator's run of a job.
+type Checkpoints struct {
+	number uint32
+	last   []string // the objects of the last checkpoint
+}
+
+// Write notes the shards that an unfinished backup has so far, and deletes the checkpoint before.
+func (c *Checkpoints) Write(ctx context.Context, s Storage, m *Manifest, run uint32) error {
+	c.number++
+	name := fmt.Sprintf("%s%010d-%010d.tmp", checkpointPrefix, run, c.number)
+	if err := m.write(ctx, s, name); err != nil {
+		return err
+	}
+	_ = each(c.last, func(name string) error { return s.Delete(ctx, name) }) // else they go at the end of the job
+	c.last = []string{m.ID + "/" + name}
+	for _, page := range m.Pages {
+		c.last = append(c.last, page.Path)
+	}
+	return nil
 }
 
 func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
-	m.Format, m.Totals = Format, Totals{}
-	for _, f := range m.Files() {
-		m.add(f.Totals)
+	if m.MayPage {
+		if err := m.writePages(ctx, s); err != nil {
+			return err
+		}
+	}
+	m.Format, m.Totals = flatFormat, m.summary().Totals
+	if len(m.Pages) > 0 || slices.ContainsFunc(m.Shards, func(sh Shard) bool { return len(sh.Lists) > 0 }) {
+		m.Format = indexedFormat
 	}
 	m.SHA256 = m.checksum()
 	m.ConfigurationSHA256, m.OriginSHA256 = m.configurationChecksum(), m.originChecksum()
@@ -294,7 +322,8 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 		return err
 	}
 	if len(text) >= maxManifest {
-		return fmt.Errorf("the manifest has %d bytes, but the limit is %d: back up smaller ranges", len(text), maxManifest)
+		return fmt.Errorf("the manifest has %d bytes, but the limit is %d: finalize the upgrade of the cluster, or back up smaller ranges",
+			len(text), maxManifest)
 	}
 	return s.Put(ctx, m.ID+"/"+name, append(text, '\n'))
 }
@@ -334,6 +363,7 @@ func ReadManifest(ctx context.Context, s Storage, id string) (*Manifest, error) 
 	if err := m.validate(); err != nil {
 		return nil, fmt.Errorf("%s/%s is %w: %v", id, manifestName, ErrDamaged, err)
 	}
+	m.complete = true
 	return m, nil
 }
 
@@ -376,7 +406,7 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 	switch err := json.Unmarshal(bytes.TrimPrefix(text, []byte("\ufeff")), m); {
 	case m.Format == envelopeFormat:
 		return nil, damaged(name, "its encrypted content is missing")
-	case m.Format > Format:
+	case m.Format > indexedFormat:
 		return nil, fmt.Errorf("%w: %s has format %d, which needs a newer release", ErrLocation, name, m.Format)
 	case err != nil:
 		return nil, fmt.Errorf("%s is %w: %v", name, ErrDamaged, err)

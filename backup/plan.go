@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"iter"
 	"path"
 	"slices"
+	"time"
 )
 
-// Inventory checks that objects are present with their sizes, and that their keys are in the key file. It reads only listings.
+// Inventory checks that objects are present with their sizes, and that their keys are in the key file. It reads no rows.
 // The objects must have been written before its first use.
 type Inventory struct {
 	storage Storage
@@ -23,6 +25,8 @@ const (
 	maxNames = 100_000
 	// pageNames is how many names S3 lists for one request.
 	pageNames = 1000
+	// briefCheck is well below the time for which a client waits for the first report of a restore.
+	briefCheck = 10 * time.Second
 )
 
 // NewInventory returns the Inventory of a location that Open has returned.
@@ -73,33 +77,109 @@ func (v *Inventory) check(ctx context.Context, o Object, keyID string) error {
 	return damaged(o.Path, "it is missing, or does not have %d bytes", o.Size)
 }
 
-// CheckRows checks what a restore reads of some files of a backup.
-func (v *Inventory) CheckRows(ctx context.Context, files []File, keyID string) error {
-	return v.checkFiles(ctx, files, keyID, false)
+// CheckRows checks what a restore of a span reads of a backup.
+func (v *Inventory) CheckRows(ctx context.Context, m *Manifest, span Span) error {
+	wanted := func(f File, o Object) bool { return f.Overlaps(span) && o != f.Sums }
+	return v.checkShards(ctx, m.ShardsIn(ctx, v.storage, span), m.KeyID, wanted, func(_ int, err error) error { return err })
 }
 
-func (v *Inventory) checkFiles(ctx context.Context, files []File, keyID string, withSums bool) error {
-	var objects []Object
-	for _, f := range files {
-		objects = append(objects, slices.DeleteFunc(f.objects(), func(o Object) bool { return o == f.Sums && !withSums })...)
+// checkRowsBriefly is CheckRows for all keys, for a caller that somebody waits for. It gives up a large backup with errTimeIsUp.
+func checkRowsBriefly(ctx context.Context, s Storage, m *Manifest) error {
+	if m.IsIndexed() {
+		var cancel func()
+		ctx, cancel = context.WithTimeoutCause(ctx, briefCheck, errTimeIsUp)
+		defer cancel()
 	}
-	slices.SortFunc(objects, func(a, b Object) int { return cmp.Compare(a.Path, b.Path) })
-	for _, o := range objects {
-		if err := v.check(ctx, o, keyID); err != nil {
-			return err
+	err := NewInventory(s).CheckRows(ctx, m, Span{})
+	if err != nil && ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// checkShards checks the wanted objects of some shards. It passes each error to failed with the position of the shard, and ends if
+// that returns an error.
+//
+// The folders of single shards are listed several at a time, and then forgotten. The objects outside them come last and in the order
+// of their names, so that each of their folders is listed once.
+func (v *Inventory) checkShards(
+	ctx context.Context, shards iter.Seq2[Shard, error], keyID string, wanted func(File, Object) bool, failed func(shard int, _ error) error,
+) error {
+	type result struct {
+		outside []Object
+		pages   int
+		err     error
+	}
+	checkShard := func(sh Shard) (r result, _ error) {
+		own := NewInventory(v.storage)
+		files, err := sh.readFiles(ctx, v.storage, keyID)
+		for _, f := range files {
+			for _, o := range f.objects() {
+				switch {
+				case !wanted(f, o):
+				case !o.inShardFolder():
+					r.outside = append(r.outside, o)
+				case err == nil:
+					err = own.check(ctx, o, keyID)
+				}
+			}
 		}
+		r.pages, r.err = own.pages+len(sh.Lists), err
+		return r, nil
 	}
-	return nil
+	type objectOf struct {
+		Object
+		shard int
+	}
+	var outside []objectOf
+	position := -1
+	err := readInBatches(ctx, shards, checkShard, func(_ Shard, r result) error {
+		position++
+		v.pages += r.pages
+		if r.err != nil {
+			return failed(position, r.err)
+		}
+		for _, o := range r.outside {
+			outside = append(outside, objectOf{o, position})
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	slices.SortFunc(outside, func(a, b objectOf) int { return cmp.Compare(a.Path, b.Path) })
+	return each(outside, func(o objectOf) error {
+		if err := v.check(ctx, o.Object, keyID); err != nil {
+			return failed(o.shard, err)
+		}
+		return nil
+	})
 }
 
 // Present returns those of the shards whose objects are all there. s comes from Open or WithKey.
 func Present(ctx context.Context, s Storage, shards []Shard) (present []Shard, _ error) {
+	all := func(yield func(Shard, error) bool) {
+		for _, sh := range shards {
+			if !yield(sh, nil) {
+				return
+			}
+		}
+	}
+	lost := make(map[int]bool)
 	v := NewInventory(WithKey(s, "")) // it needs the stored sizes
-	for _, sh := range shards {
-		if err := v.checkFiles(ctx, sh.Files, s.(*encrypted).keyID, true); err == nil {
+	err := v.checkShards(ctx, all, s.(*encrypted).keyID, func(File, Object) bool { return true }, func(shard int, err error) error {
+		if !errors.Is(err, ErrDamaged) {
+			return err
+		}
+		lost[shard] = true
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	for i, sh := range shards {
+		if !lost[i] {
 			present = append(present, sh)
-		} else if !errors.Is(err, ErrDamaged) {
-			return nil, err
 		}
 	}
 	return present, nil

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // ReadFile passes the rows of a file to visit, in key order and all within its span. A row is valid during the call.
@@ -73,20 +74,13 @@ const (
 )
 
 func (m *Manifest) info() *pb.BackupInfo {
-	info := &pb.BackupInfo{
+	sum := m.summary()
+	return &pb.BackupInfo{
 		Id: m.ID, ClusterId: m.Cluster, Schedule: m.Schedule, Base: m.Base, MomentMs: uint64(m.Moment.UnixMilli()),
 		StartKey: m.Start, EndKey: m.End, Rows: uint64(m.Rows), Bytes: uint64(m.Bytes), KeyId: m.KeyID,
 		HasConfiguration: m.ConfigurationJSON != nil, InitMs: m.Origin.InitMS, Repair: m.Origin.Repair, Branch: m.Branch.ID,
+		Files: uint32(sum.Files), StoredBytes: uint64(sum.StoredBytes), AddedBytes: uint64(sum.AddedBytes),
 	}
-	for _, f := range m.Files() {
-		info.Files++
-		for _, o := range f.objects() {
-			if info.StoredBytes += uint64(o.Size); o.Backup() == m.ID {
-				info.AddedBytes += uint64(o.Size)
-			}
-		}
-	}
-	return info
 }
 
 // List is ListManifests with the times that an archive can restore from each backup.
@@ -125,23 +119,51 @@ func VerifyFor(ctx context.Context, s Storage, req *pb.VerifyBackupRequest, isOw
 	if err != nil {
 		return nil, err
 	}
-	files, began := m.Files(), time.Now()
-	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(req.FirstFile, uint32(len(files))), Archive: req.Archive}
+	resp := &pb.VerifyBackupResponse{Backup: m.info(), Archive: req.Archive}
 	AddWarning(resp, notes...)
-	for _, f := range files[resp.NextFile:] {
-		if err := verifyFile(ctx, WithKey(s, m.KeyID), f); errors.Is(err, ErrDamaged) {
-			resp.Problems = append(resp.Problems, err.Error())
-		} else if err != nil {
-			return nil, err
-		}
-		if resp.NextFile++; time.Since(began) > verifyTime || len(resp.Problems) == maxProblems {
-			break
-		}
+	deadline := time.Now().Add(verifyTime)
+	if err := verifyFiles(ctx, s, m, req.FirstFile, resp, deadline); err != nil {
+		return nil, err
 	}
-	if int(resp.NextFile) < len(files) || m.Schedule == "" {
+	if resp.NextFile < resp.Backup.Files || m.Schedule == "" {
 		return resp, nil
 	}
-	return resp, verifyRounds(ctx, s, m, resp, began.Add(verifyTime))
+	return resp, verifyRounds(ctx, s, m, resp, deadline)
+}
+
+// verifyFiles checks the files from the one with the number first on, until the deadline. It counts all up to there in resp.NextFile.
+func verifyFiles(ctx context.Context, s Storage, m *Manifest, first uint32, resp *pb.VerifyBackupResponse, deadline time.Time) error {
+	finish := func(files int64, err error) error {
+		if errors.Is(err, ErrDamaged) {
+			resp.Problems = append(resp.Problems, err.Error())
+		} else if err != nil {
+			return err
+		}
+		resp.NextFile += uint32(files)
+		if time.Now().After(deadline) || len(resp.Problems) == maxProblems {
+			return errWalkEnds
+		}
+		return nil
+	}
+	skip := func(files int64) bool {
+		if int64(resp.NextFile)+files > int64(first) {
+			return false
+		}
+		resp.NextFile += uint32(files)
+		return true
+	}
+	return m.walk(ctx, s, Span{}, visitor{
+		skip: func(x Index) bool { return resp.NextFile < first && skip(x.Files) }, // a restore also reads a page without files
+		file: func(f File) error {
+			if skip(1) {
+				return nil
+			}
+			return finish(1, verifyFile(ctx, WithKey(s, m.KeyID), f))
+		},
+		lost: func(x Index, err error) error {
+			return finish(x.Files, fmt.Errorf("%w, so %s cannot be found", err, base.Count(x.Files, "file")))
+		},
+	})
 }
 
 // AddWarning adds to the warning of a response those texts that it lacks.

@@ -5,13 +5,15 @@
 // A URL names a location, which holds any number of backups:
 //
 //	ID/cluster.txt     the cluster that owns this directory; written first
-//	ID/manifest.json   the list of the backup's shards and files; written last
-//	ID/progress-*.tmp  the same list for the finished shards, while the backup is in progress
+//	ID/manifest.json   the backup's shards and files, or the pages and lists that have them (index.go); written last
+//	ID/progress-*.tmp  the same for the finished shards, while the backup is in progress
 //	ID/alive-*.tmp     a heartbeat of the backup while it is in progress; it has no content
-//	ID/progress.json   the same list once all shards are finished, until it becomes the manifest
+//	ID/progress.json   the same once all shards are finished, until it becomes the manifest
+//	ID/pages/*.page    some hundred shards of a large backup
 //	ID/data/*.rows     rows in key order
 //	ID/data/*.sums     a hash of each row, which later backups use to find changes
 //	ID/data/*.diff     the changes since a .rows file of an earlier backup
+//	ID/data/X/*/       the same three kinds for one shard with several files, and the *.list of those files
 //	archive/           the changes between the backups of a continuous schedule (archive.go)
 //
 // With a key file, all these objects are encrypted (encrypted.go). The keys of rows are user keys, and an empty end means the end

@@ -4,10 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
-	"fmt"
-	"strings"
+	"path"
+	"slices"
 	"sync"
 )
 
@@ -25,8 +24,35 @@ type Writer struct {
 	FileBytes int
 	// Stored, if set, is told of each object.
 	Stored func(Object)
+	// Lists gives a shard with several files a folder and a list (index.go), which needs cluster version 9.
+	Lists bool
 
 	rows, sums encoder
+	folder     string // of the present shard; empty until that is known to have several files
+}
+
+// WriteShard is WriteChanged for a shard that has the files and lists of an earlier backup. It replaces them with the new ones.
+func (w *Writer) WriteShard(ctx context.Context, sh *Shard, rows Source, changed []Span) error {
+	earlier := slices.Clone(sh.Files)
+	for _, l := range sh.Lists {
+		files, err := l.read(ctx, w.Storage)
+		if err != nil && !errors.Is(err, ErrDamaged) { // the rows of a damaged list are written again
+			return err
+		}
+		earlier = append(earlier, files...)
+	}
+	slices.SortFunc(earlier, func(a, b File) int { return bytes.Compare(a.Start, b.Start) })
+	files, err := w.WriteChanged(ctx, sh.Span, rows, earlier, changed)
+	if err != nil {
+		return err
+	}
+	if !w.Lists || len(files) <= 1 {
+		sh.Files, sh.Lists = files, nil
+		return nil
+	}
+	l, err := w.writeList(ctx, sh.Span, files)
+	sh.Files, sh.Lists = nil, []FileList{l}
+	return err
 }
 
 // Write stores the rows of a span. Of the files of an earlier backup, in key order, it builds on those that lie within the span.
@@ -37,6 +63,10 @@ func (w *Writer) Write(ctx context.Context, span Span, rows Source, earlier []Fi
 // WriteChanged is Write for a caller who knows that the earlier files are up to date outside some spans, which ascend and do not
 // overlap. It reads those, and the keys for which it has no file to build on.
 func (w *Writer) WriteChanged(ctx context.Context, span Span, rows Source, earlier []File, changed []Span) ([]File, error) {
+	w.folder = ""
+	if len(earlier) > 1 {
+		w.useFolder()
+	}
 	files := []File{}
 	at := span.Start
 	for _, old := range earlier {
@@ -61,9 +91,15 @@ func (w *Writer) WriteChanged(ctx context.Context, span Span, rows Source, earli
 	return w.appendFull(ctx, files, Span{at, span.End}, rows)
 }
 
-// newPath returns a name that no other try has used, so a node that was given up on overwrites nothing.
+// useFolder gives the present shard its own folder for all further objects.
+func (w *Writer) useFolder() {
+	if w.Lists && w.folder == "" {
+		w.folder = newShardFolder(w.ID)
+	}
+}
+
 func (w *Writer) newPath() string {
-	return fmt.Sprintf("%s/data/%s", w.ID, strings.ToLower(rand.Text()[:16]))
+	return path.Join(cmp.Or(w.folder, w.ID+"/"+dataDir), randomName())
 }
 
 func (w *Writer) put(ctx context.Context, o Object, e *encoder) error {
@@ -83,8 +119,8 @@ func (w *Writer) appendFull(ctx context.Context, files []File, span Span, rows S
 		w.sums.reset()
 	}
 	finish := func(end Key) error {
-		path := w.newPath()
-		f.End, f.Data, f.Sums = end, w.rows.finish(path+".rows"), w.sums.finish(path+".sums")
+		name := w.newPath()
+		f.End, f.Data, f.Sums = end, w.rows.finish(name+".rows"), w.sums.finish(name+".sums")
 		files = append(files, f)
 		if err := w.put(ctx, f.Data, &w.rows); err != nil {
 			return err
@@ -94,6 +130,7 @@ func (w *Writer) appendFull(ctx context.Context, files []File, span Span, rows S
 	begin(span.Start)
 	err := rows(span, func(r Row) error {
 		if w.rows.size >= cmp.Or(w.FileBytes, FileBytes) {
+			w.useFolder()
 			if err := finish(bytes.Clone(r.Key)); err != nil {
 				return err
 			}

@@ -471,11 +471,12 @@ func TestACopyFindsNoGarbageWhileItsOriginalRunsABackup(t *testing.T) {
 		owner := testutil.Result(backup.Owner(t.Context(), s, base))(t)
 		c.check(backup.DeleteManifest(t.Context(), s, base))
 		for _, ids := range [][2]string{{"", base}, {"", running}, {running, running}} {
-			if names, err := backup.Garbage(t.Context(), s, owner, ids[0], ids[1], time.Now()); !errors.Is(err, backup.ErrBusy) {
-				t.Errorf("the garbage of %q: %q, %v", ids, names, err)
+			if _, err := backup.FindGarbage(t.Context(), s, owner, ids[0], ids[1], time.Now()); !errors.Is(err, backup.ErrBusy) {
+				t.Errorf("the garbage of %q: %v", ids, err)
 			}
 		}
-		if names, err := backup.Garbage(t.Context(), s, owner, "", running, time.Now().Add(time.Hour)); len(names) == 0 {
+		garbage, found := testutil.Result(backup.FindGarbage(t.Context(), s, owner, "", running, time.Now().Add(time.Hour)))(t), errors.New("found")
+		if err := garbage.Each(t.Context(), func(string) error { return found }); !errors.Is(err, found) {
 			t.Errorf("an old heartbeat holds the garbage: %v", err)
 		}
 		c.procs[0].kill(0, 1)

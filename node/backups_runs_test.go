@@ -14,10 +14,13 @@ import (
 )
 
 // objects returns how many objects with rows, sums or diffs a backup has written.
-func (c *backupCluster) objects(id string) int {
-	names, err := filepath.Glob(filepath.Join(c.dir, id, "data", "*"))
-	c.check(err)
-	return len(names)
+func (c *backupCluster) objects(id string) (n int) {
+	for _, pattern := range []string{"*.*", "?/*/*.rows", "?/*/*.sums", "?/*/*.diff"} {
+		names, err := filepath.Glob(filepath.Join(c.dir, id, "data", pattern))
+		c.check(err)
+		n += len(names)
+	}
+	return n
 }
 
 // With five nodes, no node has all shards of a run.
@@ -68,7 +71,8 @@ func TestABackupOfManySmallShardsWritesFewFiles(t *testing.T) {
 		defer s.Close()
 		m, err := backup.ReadManifest(t.Context(), s, "")
 		c.check(err)
-		for _, f := range m.Files() {
+		for f, err := range m.Files(t.Context(), s, backup.Span{}) {
+			c.check(err)
 			c.check(backup.ReadFile(t.Context(), s, f, func(r backup.Row) error {
 				if (r.Expiry != 0) != strings.HasSuffix(string(r.Key), "-c") {
 					t.Errorf("%s has the expiry %d", r.Key, r.Expiry)

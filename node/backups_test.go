@@ -101,7 +101,8 @@ func (c *backupCluster) read(id string) (*pb.BackupJob, map[string]string) {
 	defer s.Close()
 	m, err := backup.ReadManifest(ctx, s, id)
 	c.check(err)
-	for _, f := range m.Files() {
+	for f, err := range m.Files(ctx, s, backup.Span{}) {
+		c.check(err)
 		c.check(backup.ReadFile(ctx, s, f, func(r backup.Row) error {
 			rows[string(r.Key)] = string(r.Value)
 			return nil

@@ -50,8 +50,8 @@ func newBackups(m *member) *backups.Service {
 		Leads: m.leadsMeta, LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
 
 		Cut: m.views.Cut, Overlay: m.views.Overlay, Feeds: m.store.Feeds, ArchiveInterval: m.n.cfg.Settings.ArchiveInterval, Standby: restore.Status,
-		Restores: restore.Unfinished,
-		Peers:    m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
+		Restores: restore.Unfinished, Gate: m.gate,
+		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield, Transfer: m.transferUnlessWorse,
 		Governor: m.n.governor, Clock: m.clock, Earliest: m.clock.Earliest(), Logger: m.log, Registerer: m.n.reg,
 	})
 }

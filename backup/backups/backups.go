@@ -45,6 +45,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/feed"
@@ -83,6 +84,7 @@ type Config struct {
 	Meta    placement.KV
 	Views   Views
 	Engine  *engine.Engine
+	Gate    *clusterversion.Gate
 	// Leader returns the leader of the meta shard as far as it is known, and Leads whether this node is it.
 	Leader func() base.StoreID
 	Leads  func() bool
@@ -232,6 +234,9 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	}
 	return wait
 }
+
+// mayIndex reports whether all nodes can read backups with pages and lists.
+func (s *Service) mayIndex() bool { return s.cfg.Gate.Allows(clusterversion.V9) }
 
 func (s *Service) nowMS() uint64 { return unixMS(s.cfg.Clock.Wall()) }
 

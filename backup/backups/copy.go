@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 )
 
@@ -42,7 +43,7 @@ type copier struct {
 	// one. Only shards of the present view are done (B1). The others spare work, as in any incremental backup.
 	known          []backup.Shard
 	nextCheckpoint time.Duration
-	checkpoints    uint32
+	checkpoints    backup.Checkpoints
 }
 
 // copy is one try. When it returns nil, progress.json is the whole manifest.
@@ -67,7 +68,11 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	defer longjob.Every(ctx, renewEvery, func(ctx context.Context) {
 		_, _ = c.s.cfg.Views.RenewView(ctx, &pb.RenewViewRequest{ViewId: plan.ViewId}) // who needs a lost copy will say so
 	})()
-	if err := c.dispatch(ctx, st, c.tasks(ctx, plan)); err != nil {
+	todo := c.tasks(ctx, plan)
+	if err := c.checkSize(todo); err != nil {
+		return err
+	}
+	if err := c.dispatch(ctx, st, todo); err != nil {
 		return err
 	}
 	if present, err := backup.Present(ctx, st, c.known); err != nil {
@@ -91,6 +96,19 @@ func (c *copier) copy(ctx context.Context, location backup.Storage) error {
 	m.Finished, m.Origin = timeOf(c.s.nowMS()), backup.Origin{InitMS: unixMS(created), Repair: c.claimed.Repair}
 	m.Archive = backup.ArchiveStart{Timeline: backup.Timeline(c.claimed.Timeline), Round: c.claimed.StartRound}
 	return backup.WriteProgress(ctx, st, m)
+}
+
+// checkSize refuses a backup whose manifest would be too large without pages and lists. It knows only the compressed sizes of the shards.
+func (c *copier) checkSize(todo []*task) error {
+	var size uint64
+	for _, t := range todo {
+		size += t.size
+	}
+	if files := size / backup.FileBytes; files >= backup.MaxFlatFiles && !c.s.mayIndex() {
+		return failedPrecondition("the backup would have at least %d files, which needs cluster version %s: finalize the upgrade "+
+			"(see `shardctl upgrade status`), or back up smaller ranges", files, clusterversion.V9)
+	}
+	return nil
 }
 
 // isBase reports whether an archive needs the backup. It then does without a node that is set up wrongly, as the rounds do, and the
@@ -120,9 +138,16 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 			c.log.Info("taking a full backup because the previous backup is not encrypted with the same key")
 			return nil
 		}
+		if err == nil && m.IsIndexed() && !c.s.mayIndex() { // an older node would take a shard with a list for empty
+			c.log.Info("taking a full backup because the previous backup has a format that some nodes may not read")
+			return nil
+		}
 		if err == nil {
 			c.Update(func(p *pb.BackupProgress) { p.Base = m.ID })
 		}
+	}
+	if err == nil {
+		c.known, err = presentShards(ctx, st, m)
 	}
 	switch {
 	case errors.Is(err, backup.ErrDamaged):
@@ -130,10 +155,20 @@ func (c *copier) load(ctx context.Context, location backup.Storage) error {
 		return nil
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
-	case err == nil:
-		c.known, err = backup.Present(ctx, st, m.Shards)
 	}
 	return err
+}
+
+// presentShards returns the shards of a manifest whose objects are all there.
+func presentShards(ctx context.Context, st backup.Storage, m *backup.Manifest) ([]backup.Shard, error) {
+	var shards []backup.Shard
+	for sh, err := range m.ShardsIn(ctx, st, backup.Span{}) {
+		if err != nil {
+			return nil, err
+		}
+		shards = append(shards, sh)
+	}
+	return backup.Present(ctx, st, shards)
 }
 
 // findBase returns the newest backup of the job's range. The shards of a copy may have the same states with other rows, so it must be of
@@ -272,8 +307,7 @@ func (c *copier) accept(ctx context.Context, st backup.Storage, t *task, sh back
 	from, to := c.overlapping(sh.Span)
 	c.known = slices.Replace(c.known, from, to, sh)
 	if began := c.s.cfg.Clock.Boot(); began >= c.nextCheckpoint && !sh.Unchanged {
-		c.checkpoints++
-		if err := backup.WriteCheckpoint(ctx, st, c.manifest(), c.claimed.Runs, c.checkpoints); err != nil && ctx.Err() == nil {
+		if err := c.checkpoints.Write(ctx, st, c.manifest(), c.claimed.Runs); err != nil && ctx.Err() == nil {
 			c.log.Warn("cannot save the progress of a backup", "err", err)
 		}
 		c.nextCheckpoint = began + max(checkpointEvery, 20*(c.s.cfg.Clock.Boot()-began)) // a large one must not take all the time
@@ -286,7 +320,7 @@ func (c *copier) manifest() *backup.Manifest {
 	p := c.Snapshot()
 	return &backup.Manifest{
 		ID: c.claimed.Id, Cluster: c.s.cfg.Cluster.String(), Schedule: c.claimed.Schedule, Base: p.Base, Moment: timeOf(p.MomentMs),
-		Span: spanOf(c.claimed.Spec), Shards: c.known,
+		Span: spanOf(c.claimed.Spec), Shards: c.known, MayPage: c.s.mayIndex(),
 	}
 }
 

@@ -201,7 +201,10 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 
 // isOfView reports whether a manifest is complete, and of a job's view. A copy of the cluster may run a job with the same id.
 func isOfView(m *backup.Manifest, view string) bool {
-	return !m.Finished.IsZero() && len(m.Shards) > 0 && m.Shards[0].View == view
+	if len(m.Shards) > 0 {
+		return !m.Finished.IsZero() && m.Shards[0].View == view
+	}
+	return !m.Finished.IsZero() && len(m.Pages) > 0 && m.View == view
 }
 
 // end cleans up until ctx ends, and then records the end of the job until the service stops.

@@ -33,11 +33,14 @@ const (
 	retainInterval = time.Hour
 	// retainRetry is the pause after a run that has failed. It doubles with each further failure, up to retainInterval.
 	retainRetry = time.Minute
-	// retainTimeout bounds a run without a job, for which jobs have to wait. The next run goes on where it has stopped.
+	// retainTimeout bounds a run without a job, for which jobs have to wait. The run after a backup has no limit, so it finishes what
+	// a large location needs more time for.
 	retainTimeout = 5 * time.Minute
 	// writerSilence is the time without a restore point after which another cluster is taken to have stopped.
 	writerSilence = 3 * idleInterval
 )
+
+var errRetentionTimeout = fmt.Errorf("retention has taken %s: %w", retainTimeout, context.DeadlineExceeded)
 
 // retained is a schedule's last run of retention without a job.
 type retained struct {
@@ -71,7 +74,7 @@ func (s *Service) retainIfDue(ctx context.Context) (worked bool) {
 }
 
 func (s *Service) retainAlone(ctx context.Context, sc *pb.BackupSchedule, lastJob string) error {
-	ctx, cancel := context.WithTimeout(ctx, retainTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, retainTimeout, errRetentionTimeout)
 	defer cancel()
 	return s.withStorage(sc.Spec.Url, func(st backup.Storage) error {
 		p := &pruner{s: s, storage: st, log: s.cfg.Logger, fence: func(ctx context.Context) (catalog, error) {
@@ -288,7 +291,7 @@ func (p *pruner) retain(ctx context.Context, j *pb.BackupJob) error {
 		}
 	}
 	err = p.collect(ctx, p.s.cfg.Cluster.String(), "", j.Id)
-	if errors.Is(err, backup.ErrBusy) {
+	if errors.Is(err, backup.ErrBusy) || err != nil && errors.Is(context.Cause(ctx), errRetentionTimeout) {
 		p.log.Warn("retention leaves unused files to its next run", "err", err)
 		return nil
 	}
@@ -470,17 +473,12 @@ func (c catalog) nextBaseStart() uint64 {
 
 // collect is the step Collect, for the folders of a cluster's backups from first to last.
 func (p *pruner) collect(ctx context.Context, cluster, first, last string) error {
-	garbage, err := backup.Garbage(ctx, p.storage, cluster, first, last, p.s.time.read().Now)
+	garbage, err := backup.FindGarbage(ctx, p.storage, cluster, first, last, p.s.time.read().Now)
 	if err != nil {
 		return err
 	}
 	if _, err := p.fence(ctx); err != nil { // from here on, garbage stays garbage
 		return err
 	}
-	for _, name := range garbage {
-		if err := p.storage.Delete(ctx, name); err != nil {
-			return err
-		}
-	}
-	return nil
+	return garbage.Each(ctx, func(name string) error { return p.storage.Delete(ctx, name) })
 }

@@ -155,7 +155,8 @@ func (w *shardWriter) write(ctx context.Context) error {
 		}
 		files.behind.Storage = backup.WithKey(st, w.req.KeyId)
 		files.Storage, files.ID, files.Stored = &files.behind, w.req.Id, func(o backup.Object) { w.written.Add(uint64(o.Size)) }
-		sh.Files, err = files.WriteChanged(ctx, sh.Span, w.source(ctx), sh.Files, changed)
+		files.Lists = w.s.mayIndex()
+		err = files.WriteShard(ctx, sh, w.source(ctx), changed)
 		if err == nil {
 			err = w.pause(ctx)
 		}

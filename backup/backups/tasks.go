@@ -20,10 +20,11 @@ const spareFiles = 8
 
 // task is a shard, or a run of shards, to be written.
 type task struct {
-	shard     backup.Shard // with the files that are known of its keys, and the known state of a shard or the new state of a run
+	shard     backup.Shard // with the files and lists that are known of its keys, and the known state of a shard or the new state of a run
 	since     string       // the view that all those files are of, if there is one
 	nodes     []uint64     // that can write it, the best first
 	members   int
+	size      uint64   // on disk; 0 if the view has so few shards that nobody was asked
 	unchanged []uint64 // the members of a run for which the files are up to date
 	taken     bool     // a node writes it, or has done so
 }
@@ -59,7 +60,9 @@ func (c *copier) tasks(ctx context.Context, plan *pb.ViewPlan) (todo []*task) {
 	var size uint64
 	endRun := func() {
 		if len(run) > 0 {
-			todo = append(todo, c.taskOf(plan.ViewId, run))
+			t := c.taskOf(plan.ViewId, run)
+			t.size = size
+			todo = append(todo, t)
 		}
 		run, size = nil, 0
 	}
@@ -106,6 +109,7 @@ func (c *copier) taskOf(view string, members []member) *task {
 	}
 	for _, old := range earlier {
 		t.shard.Files = append(t.shard.Files, old.Files...)
+		t.shard.Lists = append(t.shard.Lists, old.Lists...)
 		if old.Equal(t.shard.Span) {
 			t.shard.State = old.State
 		}
@@ -139,12 +143,9 @@ func (t *task) join(members []member, earlier []backup.Shard) {
 	t.shard.State, t.shard.Unchanged = state, state == t.shard.State && len(t.unchanged) == len(members)
 
 	// A base may have a file for each shard, and each changed file would get a diff of its own.
-	var size int64
-	for _, f := range t.shard.Files {
-		size += f.Bytes
-	}
-	if min(len(t.shard.Files), len(members)-len(t.unchanged)) > spareFiles+int(size/backup.FileBytes) {
-		t.shard.Files, t.unchanged = nil, nil
+	sum := t.shard.Sum()
+	if min(int(sum.Files), len(members)-len(t.unchanged)) > spareFiles+int(sum.Bytes/backup.FileBytes) {
+		t.shard.Files, t.shard.Lists, t.unchanged = nil, nil, nil
 	}
 }
 
@@ -155,8 +156,7 @@ func count(p *pb.BackupProgress, sh backup.Shard, members, unchanged int) {
 	}
 	p.ShardsDone += uint32(members)
 	p.ShardsUnchanged += uint32(unchanged)
-	for _, f := range sh.Files {
-		p.Rows += uint64(f.Rows)
-		p.Bytes += uint64(f.Bytes)
-	}
+	sum := sh.Sum()
+	p.Rows += uint64(sum.Rows)
+	p.Bytes += uint64(sum.Bytes)
 }

@@ -6,9 +6,13 @@ import (
 	"slices"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/longjob"
 )
 
@@ -57,6 +61,38 @@ func TestTheNumberOfTasksFollowsTheBytes(t *testing.T) {
 		if got := len(m.tasks(t.Context(), m.plan)); got != want {
 			t.Errorf("shards of %d bytes make %d tasks, want %d", size, got, want)
 		}
+	}
+}
+
+func TestABackupThatNeedsTheNextVersionIsRefusedBeforeItBegins(t *testing.T) {
+	m := newManyShards()
+	for _, c := range []struct {
+		shardBytes uint64
+		version    clusterversion.Version
+		want       codes.Code
+	}{{512 << 20, clusterversion.V8, codes.OK}, {2 << 30, clusterversion.V8, codes.FailedPrecondition}, {128 << 30, clusterversion.V9, codes.OK}} {
+		m.s.cfg.Gate = clusterversion.NewGate(c.version)
+		for _, sh := range m.about {
+			sh.SizeBytes = c.shardBytes
+		}
+		if err := m.checkSize(m.tasks(t.Context(), m.plan)); status.Code(err) != c.want {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}
+
+func TestATaskNamesTheListsOfAllShardsThatWereMergedIntoIt(t *testing.T) {
+	m := newManyShards()
+	clear(m.about)
+	for _, task := range m.tasks(t.Context(), m.plan)[:2] {
+		task.shard.Lists = []backup.FileList{{Index: backup.Index{Span: task.shard.Span, Summary: backup.Summary{Files: 256}}}}
+		m.known = append(m.known, task.shard)
+	}
+	m.plan.ViewId = "second"
+	m.plan.Shards[1].Start = m.plan.Shards[0].Start
+	m.plan.Shards, m.about = m.plan.Shards[1:], m.about[1:]
+	if sh := m.tasks(t.Context(), m.plan)[0].shard; len(sh.Lists) != 2 || len(sh.Files) != 0 || sh.Sum().Files != 512 {
+		t.Errorf("the task has %+v", sh)
 	}
 }
 

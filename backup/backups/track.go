@@ -151,7 +151,7 @@ func (w *shardWriter) members(ctx context.Context) ([]*pb.ViewShard, error) {
 // this node cannot tell.
 func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
 	sh := &w.shard
-	if len(sh.Files) == 0 {
+	if len(sh.Files)+len(sh.Lists) == 0 {
 		return nil, nil
 	}
 	members, err := w.members(ctx)

@@ -106,20 +106,15 @@ func (j *job) configure(ctx context.Context, dryRun bool, parts ...part) error {
 	return nil
 }
 
-// configurePlacement is the step Placement. It divides the target into pieces again, by the new rules.
-func (j *job) configurePlacement(ctx context.Context, s *survey) error {
+// configurePlacement is the step Placement. It reads the new rules, by which the target is then divided into pieces.
+func (j *job) configurePlacement(ctx context.Context) error {
 	if err := j.configure(ctx, false, j.placementParts()...); err != nil || !j.req.WithConfiguration {
 		return err
 	}
-	if err := j.retry(ctx, func() (err error) {
+	return j.retry(ctx, func() (err error) {
 		j.rules, err = j.cfg.Rules(ctx)
 		return err
-	}); err != nil {
-		return err
-	}
-	j.plan = newPlan(j.manifest, j.from, j.to, j.cfg.RulesAfter)
-	j.exclude(s)
-	return nil
+	})
 }
 
 func (j *job) applySettings(ctx context.Context, dryRun bool) (did outcome, _ error) {

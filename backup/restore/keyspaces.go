@@ -326,12 +326,12 @@ func (j *job) readKeyspaces(ctx context.Context, span wire.Span, existing []exis
 
 // exclude removes what a survey leaves out from the work of the job.
 func (j *job) exclude(s *survey) {
-	occupied, skipped := wire.Union(s.occupied), wire.Union(s.skipped)
-	j.excluded = wire.Union(slices.Concat(occupied, skipped))
+	j.occupied, j.skipped = wire.Union(s.occupied), wire.Union(s.skipped)
+	j.excluded = wire.Union(slices.Concat(j.occupied, j.skipped))
 	j.Update(func(p *pb.RestoreResponse) {
-		j.done = wire.Union(slices.Concat(j.done, occupied, skipped))
+		j.done = wire.Union(slices.Concat(j.done, j.excluded))
 		p.KeptKeyspaces = s.kept
-		p.Notes, s.notes = append(p.Notes, s.notes...), nil // a new plan excludes the same survey again
+		p.Notes = append(p.Notes, s.notes...)
 		if j.req.DryRun {
 			p.ReplacedKeyspaces = s.replaced
 		}
@@ -339,15 +339,23 @@ func (j *job) exclude(s *survey) {
 			p.TotalRows, p.TotalBytes = 0, 0
 		}
 	})
+}
+
+// findPieces divides the target, without what the survey has left out.
+func (j *job) findPieces(ctx context.Context) error {
+	if err := j.withLocation(func(storage backup.Storage) error { return j.divide(ctx, storage, j.cfg.RulesAfter) }); err != nil {
+		return err
+	}
 	var pieces []wire.Span
 	for _, piece := range j.pieces {
-		for _, part := range without(piece, occupied) {
-			if len(without(part, skipped)) > 0 {
+		for _, part := range without(piece, j.occupied) {
+			if len(without(part, j.skipped)) > 0 {
 				pieces = append(pieces, part)
 			}
 		}
 	}
 	j.pieces = pieces
+	return nil
 }
 
 // reserveKeyspaces enters the new keyspaces in the catalog.

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/backup/errcode"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/longjob"
@@ -63,11 +64,17 @@ func (p *piece) step(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	cmd := &wire.Ingest{ID: rand.Uint64(), Version: p.nextVersion()}
-	cmd.Span, _ = gaps[0].Within(d.Start, d.End)
-	cmd.Span = p.firstIngestion(cmd.Span)
+	span, _ := gaps[0].Within(d.Start, d.End)
+	var files []backup.File
+	if err := p.withLocation(func(storage backup.Storage) (err error) {
+		span, files, err = p.firstIngestion(ctx, storage, span)
+		return err
+	}); err != nil {
+		return err
+	}
+	cmd := &wire.Ingest{ID: rand.Uint64(), Version: p.nextVersion(), Span: span}
 	began := p.cfg.Clock.Boot()
-	if err = p.stage(ctx, d, cmd); err == nil {
+	if err = p.stage(ctx, d, cmd, files); err == nil {
 		err = p.commit(ctx, d.Shard, cmd)
 	}
 	if err == nil {
@@ -106,13 +113,13 @@ var errOvertaken = errors.New("a target shard received writes while its rows wer
 
 // stage has all replicas stage the rows of a command, and fills in their number. A majority of the voters is enough. The
 // others cost a snapshot each, so they get as long again.
-func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest) error {
-	files, err := json.Marshal(p.filesOf(cmd.Span))
+func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest, files []backup.File) error {
+	filesJSON, err := json.Marshal(files)
 	if err != nil {
 		return err
 	}
 	req := &pb.StageRowsRequest{
-		ShardId: uint64(d.Shard), Command: cmd.Append(nil), Url: p.req.Url, Files: files, Prefix: p.from, ToPrefix: p.to,
+		ShardId: uint64(d.Shard), Command: cmd.Append(nil), Url: p.req.Url, Files: filesJSON, Prefix: p.from, ToPrefix: p.to,
 		BytesPerSecond: p.req.BytesPerSecond / uint64(min(p.workers, len(p.pieces))), KeyId: p.manifest.KeyID,
 	}
 	var nodes, voters []base.StoreID

@@ -2,8 +2,9 @@ package restore
 
 import (
 	"bytes"
+	"context"
+	"iter"
 	"slices"
-	"sort"
 
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/base"
@@ -13,12 +14,13 @@ import (
 // maxIngestBytes bounds what one failed try costs. A larger piece takes several ingestions.
 const maxIngestBytes = 256 << 20
 
-// plan says where the rows of a backup go. Its spans are of routing keys in this cluster.
+// plan says where the rows of a backup go. Its spans are of routing keys in this cluster. It keeps no files, because there may be
+// millions, so each use reads the pages and lists of its keys.
 type plan struct {
+	manifest *backup.Manifest
 	from, to []byte // prefixes of user keys
 	target   wire.Span
-	files    []plannedFile // in key order
-	pieces   []wire.Span   // cover what is restored of the target; each becomes a shard
+	pieces   []wire.Span // cover what is restored of the target; each becomes a shard; set by divide
 }
 
 type plannedFile struct {
@@ -26,24 +28,35 @@ type plannedFile struct {
 	target wire.Span
 }
 
-// newPlan keeps the shards of the backup, which tell of the load too, and cuts those that would soon be split. If there are many
-// small shards, it joins them as a backup does. It returns nil if the backup does not cover any key with the prefix.
-func newPlan(m *backup.Manifest, from, to []byte, rulesAfter func(restored uint64) SplitRules) *plan {
-	p := &plan{from: from, to: to}
+// newPlan returns nil if the backup does not cover any key with the prefix.
+func newPlan(m *backup.Manifest, from, to []byte) *plan {
+	p := &plan{manifest: m, from: from, to: to}
 	var ok bool
 	if p.target, ok = p.translate(m.Span); !ok {
 		return nil
 	}
-	shards := slices.DeleteFunc(slices.Clone(m.Shards), func(sh backup.Shard) bool {
-		_, ok := p.translate(sh.Span)
-		return !ok || len(sh.Files) == 0
-	})
+	return p
+}
+
+// divide sets the pieces. It keeps the shards of the backup, which tell of the load too, and cuts those that would soon be split. If
+// there are many small shards, it joins them as a backup does.
+func (p *plan) divide(ctx context.Context, s backup.Storage, rulesAfter func(restored uint64) SplitRules) error {
+	source, shards := p.sourceOf(p.target), 0
+	for sh, err := range p.manifest.ShardsIn(ctx, s, source) {
+		if err != nil {
+			return err
+		}
+		if sh.Sum().Files > 0 {
+			shards++
+		}
+	}
+	var pieces []wire.Span
 	start, rules := p.target.Start, rulesAfter(0)
 	var size, restored uint64 // of the last piece, and of those before it
 	members := 0              // shards that begin in the last piece
-	for _, sh := range shards {
-		apart := members >= backup.RunLength(len(shards)) || size+storedBytes(sh.Files...) > backup.RunBytes
-		for i, f := range sh.Files {
+	err := p.manifest.EachShard(ctx, s, source, func(_ backup.Shard, files []backup.File) error {
+		apart := members >= backup.RunLength(shards) || size+storedBytes(files...) > backup.RunBytes
+		for i, f := range files {
 			span, ok := p.translate(f.Span)
 			if !ok {
 				continue
@@ -58,56 +71,75 @@ func newPlan(m *backup.Manifest, from, to []byte, rulesAfter func(restored uint6
 				}
 			}
 			if size > 0 && bytes.Compare(cut, start) > 0 && (i == 0 && apart || size+storedBytes(f) > limit) {
-				p.pieces = append(p.pieces, wire.Span{Start: start, End: cut})
+				pieces = append(pieces, wire.Span{Start: start, End: cut})
 				restored += size
 				start, size, members, rules = cut, 0, 0, rulesAfter(restored)
 			}
-			p.files, size = append(p.files, plannedFile{f, span}), size+storedBytes(f)
+			size += storedBytes(f)
 		}
-		members++
-	}
-	p.pieces = append(p.pieces, wire.Span{Start: start, End: p.target.End})
-	return p
+		if len(files) > 0 {
+			members++
+		}
+		return nil
+	})
+	p.pieces = append(pieces, wire.Span{Start: start, End: p.target.End})
+	return err
 }
 
 // translate returns where the keys of a span of the backup go, if any of them have the prefix.
 func (p *plan) translate(s backup.Span) (wire.Span, bool) {
 	from, to := base.UserKey(p.from), base.UserKey(p.to)
 	span, ok := wire.UserSpan(s.Start, s.End).Within(from, base.PrefixEnd(from))
+	return replacePrefix(span, from, to), ok
+}
+
+// sourceOf is the reverse of translate, for a part of the target that is not empty.
+func (p *plan) sourceOf(span wire.Span) backup.Span {
+	span = replacePrefix(span, base.UserKey(p.to), base.UserKey(p.from))
+	return backup.Span{Start: span.Start[1:], End: span.End[1:]}
+}
+
+// replacePrefix moves a span of keys that begin with from.
+func replacePrefix(span wire.Span, from, to []byte) wire.Span {
 	move := func(key []byte) []byte {
 		if rest, ok := bytes.CutPrefix(key, from); ok {
 			return slices.Concat(to, rest)
 		}
 		return base.PrefixEnd(to)
 	}
-	return wire.Span{Start: move(span.Start), End: move(span.End)}, ok
+	return wire.Span{Start: move(span.Start), End: move(span.End)}
 }
 
-// overlapping returns the files that may have rows for a span.
-func (p *plan) overlapping(span wire.Span) []plannedFile {
-	from := sort.Search(len(p.files), func(i int) bool { return bytes.Compare(p.files[i].target.End, span.Start) > 0 })
-	rest := p.files[from:]
-	return rest[:sort.Search(len(rest), func(i int) bool { return bytes.Compare(rest[i].target.Start, span.End) >= 0 })]
-}
-
-// filesOf is overlapping, without the targets.
-func (p *plan) filesOf(span wire.Span) (files []backup.File) {
-	for _, f := range p.overlapping(span) {
-		files = append(files, f.File)
-	}
-	return files
-}
-
-// firstIngestion returns as much of the beginning of a span as one ingestion takes.
-func (p *plan) firstIngestion(span wire.Span) wire.Span {
-	var size uint64
-	for i, f := range p.overlapping(span) {
-		size += storedBytes(f.File)
-		if i > 0 && size > maxIngestBytes {
-			return wire.Span{Start: span.Start, End: f.target.Start}
+// files returns the files that may have rows for a span, in key order.
+func (p *plan) files(ctx context.Context, s backup.Storage, span wire.Span) iter.Seq2[plannedFile, error] {
+	return func(yield func(plannedFile, error) bool) {
+		span, ok := span.Within(p.target.Start, p.target.End)
+		if !ok {
+			return
+		}
+		for f, err := range p.manifest.Files(ctx, s, p.sourceOf(span)) {
+			target, _ := p.translate(f.Span)
+			if !yield(plannedFile{f, target}, err) {
+				return
+			}
 		}
 	}
-	return span
+}
+
+// firstIngestion returns as much of the beginning of a span as one ingestion takes, and the files that it reads.
+func (p *plan) firstIngestion(ctx context.Context, s backup.Storage, span wire.Span) (_ wire.Span, files []backup.File, _ error) {
+	var size uint64
+	for f, err := range p.files(ctx, s, span) {
+		if err != nil {
+			return span, nil, err
+		}
+		size += storedBytes(f.File)
+		if len(files) > 0 && size > maxIngestBytes {
+			return wire.Span{Start: span.Start, End: f.target.Start}, files, nil
+		}
+		files = append(files, f.File)
+	}
+	return span, files, nil
 }
 
 // storedBytes estimates the size of files as tables, which are compressed much like them.

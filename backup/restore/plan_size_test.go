@@ -5,11 +5,12 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/backup"
+	"github.com/shardd/shardd/internal/test/testutil"
 	planner "github.com/shardd/shardd/placement/plan"
 )
 
 // planOf plans the restore of equal shards with equal files into three empty nodes.
-func planOf(shards, files int, fileBytes int64) (pieces, ingestions int) {
+func planOf(t *testing.T, shards, files int, fileBytes int64) (pieces, ingestions int) {
 	m := &backup.Manifest{Shards: make([]backup.Shard, shards)}
 	key := func(i int) []byte { return fmt.Appendf(nil, "%06d", i) }
 	for i := range shards * files {
@@ -17,12 +18,15 @@ func planOf(shards, files int, fileBytes int64) (pieces, ingestions int) {
 		sh.Span = backup.Span{Start: key(i / files * files), End: span.End}
 		sh.Files = append(sh.Files, backup.File{Span: span, Data: backup.Object{Size: fileBytes}})
 	}
-	p := newPlan(m, nil, nil, func(restored uint64) SplitRules {
+	p := newPlan(m, nil, nil)
+	testutil.Must(t, p.divide(t.Context(), nil, func(restored uint64) SplitRules {
 		return func(key []byte) ([]byte, uint64) { return key, planner.GrownSplitBytes(restored) }
-	})
+	}))
 	for _, left := range p.pieces {
 		for ; string(left.Start) < string(left.End); ingestions++ {
-			left.Start = p.firstIngestion(left).End
+			span, _, err := p.firstIngestion(t.Context(), nil, left)
+			testutil.Must(t, err)
+			left.Start = span.End
 		}
 	}
 	return len(p.pieces), ingestions
@@ -39,7 +43,7 @@ func TestTheNumberOfPiecesFollowsTheBytes(t *testing.T) {
 		{8192, 1, 1 << 20, 2048, 2048},
 		{1024, 64, 16 << 20, 2754, 4674}, // a terabyte; a fixed split size of 256 MiB would make 6,144 pieces
 	} {
-		if pieces, ingestions := planOf(c.shards, c.files, c.fileBytes); pieces != c.pieces || ingestions != c.ingestions {
+		if pieces, ingestions := planOf(t, c.shards, c.files, c.fileBytes); pieces != c.pieces || ingestions != c.ingestions {
 			t.Errorf("%+v: got %d pieces and %d ingestions", c, pieces, ingestions)
 		}
 	}

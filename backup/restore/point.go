@@ -131,8 +131,8 @@ func (j *job) checkKeyspaceExists(found bool) error {
 // checkPlan finds all that the job will read, before it writes anything (H14).
 func (j *job) checkPlan(ctx context.Context) error {
 	return j.withLocation(func(storage backup.Storage) error {
-		inventory, rows, keys := backup.NewInventory(storage), j.filesOf(j.target), map[string]bool{j.manifest.KeyID: true}
-		if err := inventory.CheckRows(ctx, rows, j.manifest.KeyID); err != nil || j.point == nil {
+		inventory, keys := backup.NewInventory(storage), map[string]bool{j.manifest.KeyID: true}
+		if err := inventory.CheckRows(ctx, j.manifest, j.sourceOf(j.target)); err != nil || j.point == nil {
 			return err
 		}
 		var files, size int64
@@ -146,7 +146,7 @@ func (j *job) checkPlan(ctx context.Context) error {
 			return err
 		}
 		lines := []string{
-			fmt.Sprintf("backup %s (files: %d, bytes: %d)", j.manifest.ID, len(rows), storedBytes(rows...)),
+			fmt.Sprintf("backup %s (files: %d, bytes: %d)", j.manifest.ID, j.total.Files, j.total.RestoreBytes),
 			fmt.Sprintf("rounds %d to %d of timeline %s (files: %d, bytes: %d)", j.point.Base.Start+1, j.point.Last.Number, j.point.Last.Timeline, files, size),
 		}
 		delete(keys, "")

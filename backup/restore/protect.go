@@ -125,7 +125,7 @@ func (j *job) sourceKeyspaces(ctx context.Context, prefix []byte) ([]*savedKeysp
 		prefix = wire.KeyspaceRoot().Start
 	}
 	inPlace := *j
-	inPlace.plan = newPlan(j.manifest, prefix[1:], prefix[1:], j.cfg.RulesAfter)
+	inPlace.plan = newPlan(j.manifest, prefix[1:], prefix[1:])
 	found, _, gone, err := inPlace.readKeyspaces(ctx, inPlace.target, nil)
 	for _, span := range gone {
 		name := rowKey.FindSubmatch(span.Start[1+len(base.KeyspaceRoot):])[1]

@@ -54,8 +54,8 @@ func (j *job) beginReplacement(ctx context.Context, k *savedKeyspace) (*replacin
 	}
 	from, to := slices.Concat(j.from, k.prefix[1+len(j.to):]), r.Prefix()
 	r.job = &job{
-		Service: j.Service, plan: newPlan(j.manifest, from, to, j.cfg.RulesAfter), meter: j.meter, req: j.req, log: j.log.With("keyspace", k.name),
-		manifest: j.manifest, point: j.point, rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
+		Service: j.Service, plan: newPlan(j.manifest, from, to), meter: j.meter, req: j.req, log: j.log.With("keyspace", k.name),
+		point: j.point, rules: j.rules, records: slices.Concat(j.records, to), floor: j.floor, workers: j.workers,
 		done: wire.Spans{{Start: base.UserKey(slices.Concat(to, []byte(headSuffix))), End: base.UserKey(base.PrefixEnd(to))}},
 	}
 	r.job.excluded = slices.Clone(r.job.done)

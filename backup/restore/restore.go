@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"fmt"
+	"iter"
 	"log/slog"
 	"math"
 	"slices"
@@ -33,8 +34,9 @@ import (
 const (
 	recordTag = 't' // in the meta shard; package placement lists all tags
 	// retryTimeout is for how long a step is tried again after its first failure.
-	retryTimeout = time.Minute
-	splitAtOnce  = 64
+	retryTimeout  = time.Minute
+	splitAtOnce   = 64
+	recordsAtOnce = 1024
 	// workerRate is a rate that one piece at a time reaches.
 	workerRate = 32 << 20
 )
@@ -44,15 +46,15 @@ type job struct {
 	*Service
 	*plan
 	*meter
-	manifest *backup.Manifest
-	point    *backup.PointSource // nil unless an archive is replayed over the backup
-	req      *pb.RestoreRequest
-	log      *slog.Logger
-	rules    SplitRules
-	name     restoreName
-	records  []byte // the prefix of their keys
-	floor    uint64 // the versions that the source had given out
-	workers  int
+	total   backup.Summary      // of the files that overlap the target
+	point   *backup.PointSource // nil unless an archive is replayed over the backup
+	req     *pb.RestoreRequest
+	log     *slog.Logger
+	rules   SplitRules
+	name    restoreName
+	records []byte // the prefix of their keys
+	floor   uint64 // the versions that the source had given out
+	workers int
 
 	configuration *pb.BackupConfiguration // of the backup, for a dry run or to be applied; may be nil
 
@@ -60,6 +62,8 @@ type job struct {
 
 	// The job either adopts the replay that another caller has left of the same point, or knows it as interrupted.
 	adopts, interrupted bool
+
+	occupied, skipped wire.Spans // as in the survey
 
 	excluded wire.Spans // left out
 	done     wire.Spans // restored or left out; guarded by meter
@@ -83,7 +87,7 @@ func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report fu
 	}
 	s.running.Inc()
 	defer s.running.Dec()
-	j.log.Info("restore started", "pieces", len(j.pieces), "bytes", j.Snapshot().TotalBytes, "dry run", req.DryRun)
+	j.log.Info("restore started", "files", j.total.Files, "bytes", j.Snapshot().TotalBytes, "dry run", req.DryRun)
 	ended := make(chan error, 1)
 	go func() { ended <- j.explain(ctx, j.run(ctx)) }()
 	for {
@@ -140,8 +144,13 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		return nil, errcode.Status(err)
 	}
 	j := &job{
-		Service: s, manifest: m, point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
+		Service: s, plan: newPlan(m, req.Prefix, to), point: point, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
 		workers: max(s.cfg.Nodes(), stagers),
+	}
+	if j.plan == nil {
+		return nil, status.Errorf(codes.InvalidArgument,
+			"backup %s covers the keys from %.64q to %.64q, and the prefix %.64q is outside that range",
+			m.ID, m.Start, m.End, req.Prefix)
 	}
 	if err := j.readConfiguration(); err != nil {
 		return nil, err
@@ -152,12 +161,6 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	if j.rules, err = s.cfg.Rules(ctx); err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
-	}
-	j.plan = newPlan(m, req.Prefix, to, j.cfg.RulesAfter)
-	if j.plan == nil {
-		return nil, status.Errorf(codes.InvalidArgument,
-			"backup %s covers the keys from %.64q to %.64q, and the prefix %.64q is outside that range",
-			m.ID, m.Start, m.End, req.Prefix)
 	}
 	if max(len(j.target.Start), len(j.target.End)) > 1+base.MaxKeySize {
 		return nil, stepStatus(fmt.Errorf("keys would have more than %d bytes: %w", base.MaxKeySize, errBadKey))
@@ -185,10 +188,10 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if j.isUnauthenticated() {
 		p.Notes = append(p.Notes, "the backup is not encrypted, so nothing proves that your cluster has written it")
 	}
-	for _, f := range j.files {
-		p.TotalRows += uint64(f.Rows)
-		p.TotalBytes += uint64(max(f.Bytes+f.Rows*int64(len(to)-len(req.Prefix)), 0))
+	if j.total, err = m.Sum(ctx, storage, j.sourceOf(j.target)); err != nil {
+		return nil, errcode.Status(err)
 	}
+	p.TotalRows, p.TotalBytes = uint64(j.total.Rows), uint64(max(j.total.Bytes+j.total.Rows*int64(len(to)-len(req.Prefix)), 0))
 	j.meter = longjob.NewProgress(p)
 	return j, nil
 }
@@ -264,7 +267,7 @@ func (j *job) load(ctx context.Context, s *survey) error {
 	if j.isComplete() {
 		return nil
 	}
-	if err := j.configurePlacement(ctx, s); err != nil {
+	if err := j.configurePlacement(ctx); err != nil {
 		return err
 	}
 	if err := j.reserveKeyspaces(ctx, s.added); err != nil {
@@ -294,6 +297,9 @@ func (j *job) checkTarget(ctx context.Context) error {
 // fill ingests all pieces, and brings them to the restore point if there is one. A standby replays later.
 func (j *job) fill(ctx context.Context) error {
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "splitting" })
+	if err := j.retry(ctx, func() error { return j.findPieces(ctx) }); err != nil {
+		return err
+	}
 	if err := j.presplit(ctx); err != nil {
 		return err
 	}
@@ -345,20 +351,44 @@ func (s *Service) forgetIngestions(ctx context.Context, records []byte, more ...
 	return s.cfg.Meta.Apply(ctx, append(more, wire.Sub{Code: wire.OpDeleteRange, Key: records, Value: base.PrefixEnd(records)}))
 }
 
-// readIngestions returns the ingestions that are recorded under a prefix, by version.
-func (s *Service) readIngestions(ctx context.Context, records []byte) (ingestions []wire.Ingest, _ error) {
-	rows, err := s.cfg.Meta.Scan(ctx, records, base.PrefixEnd(records), 0, false)
-	if err != nil {
-		return nil, err
+// scanRecords returns the rows of the meta shard with a prefix, the last first. A restore has one for each ingestion, so it reads
+// them in pages.
+func scanRecords(ctx context.Context, meta placement.KV, prefix []byte) iter.Seq2[placement.Row, error] {
+	return func(yield func(placement.Row, error) bool) {
+		for end := base.PrefixEnd(prefix); ; {
+			rows, err := meta.Scan(ctx, prefix, end, recordsAtOnce, true)
+			if err != nil {
+				yield(placement.Row{}, err)
+				return
+			}
+			for _, row := range rows {
+				if !yield(row, nil) {
+					return
+				}
+				end = row.Key
+			}
+			if len(rows) < recordsAtOnce {
+				return
+			}
+		}
 	}
-	for _, row := range rows {
+}
+
+// eachIngestion passes the ingestions that are recorded under a prefix to visit, the highest version first.
+func (s *Service) eachIngestion(ctx context.Context, records []byte, visit func(*wire.Ingest) error) error {
+	for row, err := range scanRecords(ctx, s.cfg.Meta, records) {
+		if err != nil {
+			return err
+		}
 		cmd, err := wire.DecodeIngest(row.Value)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		ingestions = append(ingestions, cmd)
+		if err := visit(&cmd); err != nil {
+			return err
+		}
 	}
-	return ingestions, nil
+	return nil
 }
 
 // todo returns the parts of a span that are not known to be restored.
@@ -424,21 +454,17 @@ func (j *job) check(ctx context.Context, span wire.Span) error {
 
 // findDone marks the recorded ingestions that touch a span and have happened. One whose rows were all deleted since is done again.
 func (j *job) findDone(ctx context.Context, span wire.Span) error {
-	ingestions, err := j.readIngestions(ctx, j.records)
-	if err != nil {
-		return err
-	}
-	for _, cmd := range slices.Backward(ingestions) { // the last try first, which spares the search for rows of the others
+	// The last try comes first, which spares the search for rows of the others.
+	return j.eachIngestion(ctx, j.records, func(cmd *wire.Ingest) error {
 		if common, ok := cmd.Span.Within(span.Start, span.End); !ok || len(j.todo(common)) == 0 {
-			continue
+			return nil
 		}
-		if key, err := j.findRow(ctx, cmd.Span, cmd.Version); err != nil {
-			return err
-		} else if key != nil {
-			j.markDone(&cmd)
+		key, err := j.findRow(ctx, cmd.Span, cmd.Version)
+		if err == nil && key != nil {
+			j.markDone(cmd)
 		}
-	}
-	return nil
+		return err
+	})
 }
 
 // findRow returns the first key in a span that has a version, or nil. Version 0 stands for any.

@@ -28,7 +28,8 @@ import (
 	"github.com/shardd/shardd/node"
 )
 
-// The backup has the rows k000 to k399 in four shards. Odd ones expire in an hour, and versions are ahead of the clock.
+// The backup has the rows k000 to k399 in four shards. Odd ones expire in an hour, and versions are ahead of the clock. The first three
+// shards have lists, and so many empty shards follow that the stored manifest has pages.
 const (
 	rows     = 400
 	location = "nightly"
@@ -41,8 +42,9 @@ type fixture struct {
 	ctx      context.Context
 	db       *client.DB
 	dir      string
-	disk     *engine.FS // of the node that was started last
-	manifest *backup.Manifest
+	disk     *engine.FS       // of the node that was started last
+	manifest *backup.Manifest // without pages
+	files    []backup.File
 	expiry   uint64
 }
 
@@ -57,19 +59,33 @@ func start(t *testing.T, opts ...clienttest.Option) *fixture {
 	storage, err := backup.Open(location, backup.Access{Dir: f.dir})
 	f.must(err)
 	defer storage.Close()
-	w, bounds := backup.Writer{Storage: storage, ID: f.manifest.ID, FileBytes: 2000}, [][]byte{nil, keyOf(100), keyOf(200), keyOf(300), nil}
+	w, bounds := backup.Writer{Storage: storage, ID: f.manifest.ID, FileBytes: 2000}, [][]byte{nil, keyOf(100), keyOf(200), keyOf(300), keyOf(400)}
 	for s := range 4 {
-		span := backup.Span{Start: bounds[s], End: bounds[s+1]}
-		files, err := w.Write(ctx, span, func(_ backup.Span, visit func(backup.Row) error) (err error) {
+		sh := backup.Shard{Span: backup.Span{Start: bounds[s], End: bounds[s+1]}}
+		w.Lists = s < 3
+		f.must(w.WriteShard(ctx, &sh, func(_ backup.Span, visit func(backup.Row) error) (err error) {
 			for i := s * 100; i < s*100+100 && err == nil; i++ {
 				err = visit(backup.Row{Key: keyOf(i), Value: keyOf(i), Version: wire.TimestampAt(now.Add(time.Minute)), Expiry: uint64(i%2) * f.expiry})
 			}
 			return err
-		}, nil)
-		f.must(err)
-		f.manifest.Shards = append(f.manifest.Shards, backup.Shard{Span: span, Files: files})
+		}, nil))
+		f.manifest.Shards = append(f.manifest.Shards, sh)
 	}
-	f.must(backup.WriteManifest(ctx, storage, f.manifest))
+	for i := rows; i < 999; i++ {
+		f.manifest.Shards = append(f.manifest.Shards, backup.Shard{Span: backup.Span{Start: keyOf(i), End: keyOf(i + 1)}})
+	}
+	f.manifest.Shards = append(f.manifest.Shards, backup.Shard{Span: backup.Span{Start: keyOf(999)}})
+	stored := *f.manifest
+	stored.MayPage = true
+	f.must(backup.WriteManifest(ctx, storage, &stored))
+	if len(stored.Pages) == 0 || len(f.manifest.Shards[0].Lists) == 0 {
+		t.Fatal("the backup lacks pages or lists")
+	}
+	f.manifest.Totals = stored.Totals
+	for file, err := range stored.Files(ctx, storage, backup.Span{}) {
+		f.must(err)
+		f.files = append(f.files, file)
+	}
 	f.Cluster = clienttest.Start(t, append(opts, clienttest.WithNodeConfig(func(_ int, c *node.Config) {
 		c.Settings.Backup.Dir, c.Settings.LowSpaceBytes, f.disk = f.dir, lowSpace, c.FS
 	}))...)
@@ -220,7 +236,7 @@ func TestReplicasCopyTablesThatOnlyOneHas(t *testing.T) {
 func stageOnOne(t *testing.T, onLeader bool) {
 	f := start(t)
 	cmd := wire.Ingest{Version: wire.TimestampAt(time.Now().Add(10 * time.Minute)), Rows: rows, Span: wire.Span{Start: []byte{2}, End: []byte{3}}}
-	files, err := json.Marshal(f.manifest.Files())
+	files, err := json.Marshal(f.files)
 	f.must(err)
 	peer := func(n *clienttest.Node) pb.RestorePeerServiceClient {
 		cc, err := grpc.NewClient(n.Addr(), append(rpc.DialOptions(), grpc.WithContextDialer(f.Dial))...)

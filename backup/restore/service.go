@@ -215,10 +215,12 @@ func isFinal(err error) bool {
 
 // LastActive returns when a restore that is not finished has last ingested something, or the start of 1970.
 func LastActive(ctx context.Context, meta placement.KV) (time.Time, error) {
-	records, err := meta.Scan(ctx, []byte{base.SpaceSystem, recordTag}, []byte{base.SpaceSystem, recordTag + 1}, 0, false)
 	var newest uint64
-	for _, r := range records {
+	for r, err := range scanRecords(ctx, meta, []byte{base.SpaceSystem, recordTag}) {
+		if err != nil {
+			return time.Time{}, err
+		}
 		newest = max(newest, r.Version)
 	}
-	return wire.TimeOf(newest), err
+	return wire.TimeOf(newest), nil
 }

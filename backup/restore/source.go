@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// The coordinator itself reads the backup only to find keyspaces, to check a plan, and for a dry run.
+// The coordinator itself reads the rows of the backup only to find keyspaces, and for a dry run.
 
 // withStorage runs f on the location of the backup, and returns a status for retry.
 func (j *job) withStorage(f func(backup.Storage) error) error {
@@ -42,11 +42,14 @@ func (s *Service) storageError(err error) error {
 func (j *job) readBackup(ctx context.Context, span wire.Span, wanted func(plannedFile) bool, visit func(key []byte, row backup.Row) error) error {
 	return j.withStorage(func(storage backup.Storage) error {
 		key := base.UserKey(j.to)
-		for _, f := range j.files {
-			if _, overlaps := f.target.Within(span.Start, span.End); !overlaps || !wanted(f) {
+		for f, err := range j.files(ctx, storage, span) {
+			if err != nil {
+				return err
+			}
+			if !wanted(f) {
 				continue
 			}
-			err := backup.ReadFile(ctx, storage, f.File, func(row backup.Row) error {
+			err = backup.ReadFile(ctx, storage, f.File, func(row backup.Row) error {
 				rest, ok := bytes.CutPrefix(row.Key, j.from)
 				key = append(key[:1+len(j.to)], rest...)
 				if !ok || !span.Contains(key) {
@@ -74,7 +77,7 @@ func (j *job) rehearse(ctx context.Context) error {
 		return err
 	}
 	// Only the first and the last file can be without a row that has the prefix.
-	if len(j.from) == 0 || len(j.files) > 2 {
+	if len(j.from) == 0 || j.total.Files > 2 {
 		return nil
 	}
 	found := false

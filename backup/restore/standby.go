@@ -254,7 +254,7 @@ func (j *job) ingestBase(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := j.configurePlacement(ctx, &survey{}); err != nil {
+	if err := j.configurePlacement(ctx); err != nil {
 		return err
 	}
 	if err := j.fill(ctx); err != nil {

@@ -257,12 +257,11 @@ func (s *Service) giveUp(ctx context.Context, n restoreName) (*pb.ReplayState, e
 func (r *replayer) discard(ctx context.Context, n restoreName) error {
 	var floor uint64
 	if err := r.retry(ctx, func() error {
-		ingestions, err := r.readIngestions(ctx, n.records())
-		if err != nil {
-			return err
-		}
-		for _, cmd := range ingestions {
+		if err := r.eachIngestion(ctx, n.records(), func(cmd *wire.Ingest) error {
 			floor = max(floor, cmd.Version)
+			return nil
+		}); err != nil {
+			return err
 		}
 		// Without its record, a replay cannot take an epoch above the one that follows here.
 		return r.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: replayKey(n.records())}})

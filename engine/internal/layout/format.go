@@ -32,6 +32,7 @@ const NewestFormat = FormatVersion + uint32(clusterversion.Latest-clusterversion
 // cluster reaches the version of a newer Pebble, stores and Raft snapshots keep the format that all nodes can read.
 var PebbleFormats = []pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V8
+	pebble.FormatValueSeparation, // V9
 }
 
 // PebbleFormat is the format of a store whose cluster is at v. It counts from the last row, so that tests can add an earlier version.
