@@ -361,7 +361,7 @@ func removedRules() []removedRule {
 			code: "N7",
 			what: "A replica serves a watcher whose position is a stamp that the shard has never had.",
 			edits: []edit{
-				{"node/internal/kv/watch/poll.go", "src.replica.Timestamp || skipped:", "src.replica.Stamp || false && skipped:"},
+				{"node/internal/kv/watch/poll.go", "src.replica.Timestamp || skipped:", "src.replica.Timestamp || false && skipped:"},
 			},
 		},
 		{
