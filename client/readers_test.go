@@ -86,6 +86,11 @@ func moveAway(t *testing.T, c *clienttest.Cluster, db *client.DB) {
 	for i, from := range shard.Nodes {
 		runJob(t, c, &pb.JobSpec{Kind: admin.KindMove, ShardId: shard.ID, FromNode: from, ToNode: free[i].ID()})
 	}
+	// The directory learns of a move from a later report.
+	hasLeft := func(n uint64) bool { return slices.Contains(shard.Nodes, n) }
+	for slices.ContainsFunc(succeeds(db.All().Shards(t.Context()))(t)[0].Nodes, hasLeft) {
+		time.Sleep(100 * time.Millisecond)
+	}
 }
 
 // decommissionAll decommissions the nodes of the first shard, and returns once that has left them.
