@@ -68,6 +68,7 @@ type Engine struct {
 	gaps     scanskip.Gaps
 	shadowed read.Shadowed
 	logs     *raftlog.Logs
+	longLogs atomic.Bool // see SetLogBacklog
 	expiries *expiry.Index
 	identity *identity.Records
 

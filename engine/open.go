@@ -257,6 +257,7 @@ func (e *Engine) openDB() (err error) {
 
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
+	e.separateLongLogs(po)
 	if e.opts.tune != nil {
 		e.opts.tune(po)
 	}
@@ -303,7 +304,7 @@ func (e *Engine) openDB() (err error) {
 	e.late = late.New(e.db, e.state, int(e.opts.MemTableBytes/lateShare), e.metrics.wal.MemTableKeys)
 	e.batches = batch.NewPool(e.db, e.rows, e.state)
 	e.checkpoints.Attach(e.db, e.late)
-	e.logs = raftlog.NewLogs(e.db, e.wal, e.opts.EntryCacheBytes, e.metrics.entryCache)
+	e.logs = raftlog.NewLogs(e.db, e.wal, e.damage.ReadError, e.opts.EntryCacheBytes, e.metrics.entryCache)
 	e.reader = read.NewReader(e.db, e.rows, &e.gaps, e.state, e.damage.ReadError)
 	e.batches.Late, e.reader.Late = e.late, e.late
 	e.expiries = expiry.NewIndex(e.db, e.reader, e.batches, e.Commit)

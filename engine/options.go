@@ -332,8 +332,8 @@ func (e *Engine) ingestedTableBytes() uint64 {
 }
 
 // spanPolicy keeps the two key spaces apart: a table ends where the local space ends. Log entries and replica states
-// are short-lived, so they stay in their tables, lightly compressed; data may have its values separated. Keys have no
-// versions in their suffix, so Pebble need not look for any.
+// are short-lived, so they stay in their tables, lightly compressed (but see separateLongLogs); data may have its values separated.
+// Keys have no versions in their suffix, so Pebble need not look for any.
 func spanPolicy(start []byte) (pebble.SpanPolicy, []byte, error) {
 	if len(start) == 0 || start[0] < layout.DataStart {
 		return pebble.SpanPolicy{

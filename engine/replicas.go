@@ -1,7 +1,10 @@
 package engine
 
 import (
+	"bytes"
 	"fmt"
+
+	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/replicas"
@@ -79,4 +82,28 @@ func (e *Engine) Participants(shard base.ShardID) (out [][]byte, err error) {
 func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
 	l, err := e.logs.Open(st)
 	return l, storeerr.Classify(e.opts.Dir, err)
+}
+
+// SetLogBacklog tells the engine how many bytes of Raft entries are kept because a replica on another store lacks them.
+func (e *Engine) SetLogBacklog(bytes uint64) { e.longLogs.Store(bytes >= uint64(e.opts.MemTableBytes)) }
+
+// separateLongLogs stores Raft entries in blob files while the logs have a large backlog. Each flush adds entries to all logs, so each
+// compaction would otherwise copy the older entries again. At other times the few entries that reach the tables stay in them, because
+// a blob file for each flush would cost more than it saves.
+//
+// A compaction that does not separate values copies them back into its tables. It would fail at a damaged blob file again and again.
+func (e *Engine) separateLongLogs(po *pebble.Options) {
+	usual := po.Experimental.SpanPolicyFunc
+	lo, hi := layout.SpanBounds(layout.SpanRaft)
+	po.Experimental.SpanPolicyFunc = func(start []byte) (pebble.SpanPolicy, []byte, error) {
+		policy, end, err := usual(start)
+		switch separate := e.longLogs.Load() || e.damage.HasDamagedBlobs(); {
+		case !separate:
+		case bytes.Compare(start, lo) < 0:
+			end = lo
+		case bytes.Compare(start, hi) < 0:
+			policy.ValueStoragePolicy, end = pebble.ValueStorageDefault, hi
+		}
+		return policy, end, err
+	}
 }

@@ -43,9 +43,7 @@ type Log struct {
 		// Term seldom has to read the disk for a follower that lags.
 		termStart, priorTerm uint64
 
-		sizes    []uint32 // of the entries that this process run wrote: the last len(sizes) ones
-		dropped  int      // sizes in the array in front of those, at most
-		oldBytes uint64   // estimate for those before them
+		sizes    sizes
 		snapshot func() (raftpb.SnapshotMetadata, bool)
 	}
 }
@@ -63,15 +61,17 @@ type Metrics struct{ Hits, Misses, MissBytes prometheus.Counter }
 
 // Logs is what the Raft logs of one store share: their storage and the entry cache.
 type Logs struct {
-	db      *pebble.DB
-	wal     *wal.Log
-	cache   entryCache
-	metrics Metrics
+	db        *pebble.DB
+	wal       *wal.Log
+	readError func(error) error
+	cache     entryCache
+	metrics   Metrics
 }
 
-// NewLogs returns a Logs whose entry cache holds at most cacheBytes.
-func NewLogs(db *pebble.DB, recent *wal.Log, cacheBytes int64, m Metrics) *Logs {
-	return &Logs{db: db, wal: recent, cache: entryCache{budget: cacheBytes}, metrics: m}
+// NewLogs returns a Logs whose entry cache holds at most cacheBytes. readError converts the error of a read from Pebble, and
+// reports a damaged blob file (rule S7).
+func NewLogs(db *pebble.DB, recent *wal.Log, readError func(error) error, cacheBytes int64, m Metrics) *Logs {
+	return &Logs{db: db, wal: recent, readError: readError, cache: entryCache{budget: cacheBytes}, metrics: m}
 }
 
 // CacheBytes returns the size of the cached entries.
@@ -126,8 +126,9 @@ func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 				return nil, fmt.Errorf("size of the Raft log of %s: %w", name, storeerr.FromPebble(err))
 			}
 		}
-		w.oldBytes = max(counted+recentBytes, (last-first+1)*layout.EntryHeaderLen)
-		l.bytes.Store(w.oldBytes)
+		entries := last - first + 1
+		l.bytes.Store(max(counted+recentBytes, entries*layout.EntryHeaderLen))
+		w.sizes = sizes{{entries, l.bytes.Load()}}
 	}
 	return l, nil
 }
@@ -182,8 +183,8 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 		batch.Raw(b).Invalid(fmt.Errorf("append to Raft log of %s: entry %d does not follow entry %d", l.shard, ents[0].Index, last))
 		return
 	}
-	size := l.bytes.Load() - l.cut(ents[0].Index)
 	w := &l.worker
+	size := l.bytes.Load() - w.sizes.dropNewest(last+1-ents[0].Index)
 	if ents[0].Index <= last {
 		w.termStart, w.priorTerm, w.lastTerm = ents[0].Index, 0, ents[0].Term
 	}
@@ -192,7 +193,7 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 			w.termStart, w.priorTerm, w.lastTerm = ents[i].Index, w.lastTerm, ents[i].Term
 		}
 		n := layout.EntryHeaderLen + len(ents[i].Data)
-		l.worker.sizes = append(l.worker.sizes, uint32(n))
+		w.sizes.add(uint64(n))
 		size += uint64(n)
 		batch.Raw(b).LogBytes += layout.LogKeyLen + n
 	}
@@ -202,45 +203,6 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 	l.last.Store(newLast)
 	l.bytes.Store(size)
 	l.ring.append(ents)
-}
-
-// cut forgets the sizes of the entries from index to the end and returns their sum.
-func (l *Log) cut(index uint64) (freed uint64) {
-	w := &l.worker
-	last := l.last.Load()
-	if index > last {
-		return 0
-	}
-	n := last - index + 1
-	known := min(n, uint64(len(w.sizes)))
-	for _, s := range w.sizes[uint64(len(w.sizes))-known:] {
-		freed += uint64(s)
-	}
-	w.sizes = w.sizes[:uint64(len(w.sizes))-known]
-	l.shrinkSizes()
-	return freed + l.cutOld(n-known, index-l.first.Load()+n-known)
-}
-
-// shrinkSizes gives back the array of sizes once most of it is unused: a log that was long keeps no memory for it.
-func (l *Log) shrinkSizes() {
-	const spare = 1024 // below which it is not worth the copy
-	w := &l.worker
-	if n := len(w.sizes); w.dropped+cap(w.sizes) > 4*n+spare {
-		w.sizes, w.dropped = append(make([]uint32, 0, n+n/4), w.sizes...), 0
-	}
-}
-
-// cutOld takes n of count entries of unknown size off the estimate.
-func (l *Log) cutOld(n, count uint64) (freed uint64) {
-	if n == 0 || count == 0 {
-		return 0
-	}
-	freed = uint64(float64(l.worker.oldBytes) * float64(n) / float64(count))
-	if n == count {
-		freed = l.worker.oldBytes
-	}
-	l.worker.oldBytes -= freed
-	return freed
 }
 
 // Truncate adds to b the deletion of the entries up to and including index to, and the new TruncatedState with the given term and
@@ -259,15 +221,7 @@ func (l *Log) Truncate(b *batch.Batch, to, term uint64, conf raftpb.ConfState) {
 	b.SetTruncated(l.shard, layout.TruncatedState{Index: to, Term: term, Conf: conf})
 
 	w := &l.worker
-	old := last - first + 1 - uint64(len(w.sizes))
-	cutOld := min(old, to-first+1)
-	freed := l.cutOld(cutOld, old)
-	known := to - first + 1 - cutOld
-	for _, s := range w.sizes[:known] {
-		freed += uint64(s)
-	}
-	w.sizes, w.dropped = w.sizes[known:], w.dropped+int(known)
-	l.shrinkSizes()
+	freed := w.sizes.dropOldest(to - first + 1)
 	w.truncTerm = term
 	l.bytes.Store(l.bytes.Load() - freed)
 	l.first.Store(to + 1)
@@ -283,7 +237,7 @@ func (l *Log) Reset(st layout.ReplicaState) {
 	w.initial.hard.Commit = max(st.Hard.Commit, st.Applied.Index)
 	w.truncTerm, w.lastTerm = st.Truncated.Term, st.Truncated.Term
 	w.termStart, w.priorTerm = st.Truncated.Index, 0
-	w.sizes, w.dropped, w.oldBytes = nil, 0, 0
+	w.sizes = nil
 	l.first.Store(st.Truncated.Index + 1)
 	l.last.Store(st.Truncated.Index)
 	l.bytes.Store(0)
@@ -293,8 +247,8 @@ func (l *Log) Reset(st layout.ReplicaState) {
 // if none can be sent. It is called on the worker and must not block (rule R10).
 func (l *Log) SetSnapshot(f func() (raftpb.SnapshotMetadata, bool)) { l.worker.snapshot = f }
 
-// Bytes returns the stored size of the entries, estimated for entries from before the last restart. It is safe for concurrent
-// use.
+// Bytes returns the stored size of the entries. It is an estimate after a restart, and after a long log has been truncated. It is safe
+// for concurrent use.
 func (l *Log) Bytes() uint64 { return l.bytes.Load() }
 
 // Bounds returns the first and last index; last is first-1 for an empty log. It is safe for concurrent use, but the two results
@@ -360,7 +314,7 @@ func (l *Log) Term(index uint64) (uint64, error) {
 		return 0, fmt.Errorf("the Raft log of %s: entry %d in [%d, %d] is missing: %w", l.shard, index, first, last, storeerr.ErrCorrupt)
 	}
 	if err != nil {
-		return 0, fmt.Errorf("term of entry %d of %s: %w", index, l.shard, storeerr.FromPebble(err))
+		return 0, fmt.Errorf("term of entry %d of %s: %w", index, l.shard, l.logs.readError(err))
 	}
 	ent, err := layout.DecodeEntry(index, v)
 	return ent.Term, errors.Join(err, storeerr.FromPebble(closer.Close()))
@@ -418,7 +372,7 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 	for next := lo; next < hi && !full; next = lo + uint64(len(ents)) {
 		recent, below, err := l.logs.wal.ReadRecent(l.shard, next, hi, maxSize-min(size, maxSize))
 		if err == nil && next < below {
-			err = ReadStored(l.logs.db, l.shard, next, below, take)
+			err = l.logs.readError(ReadStored(l.logs.db, l.shard, next, below, take))
 		}
 		for i := 0; i < len(recent) && !full && err == nil; i++ {
 			_, err = take(recent[i])

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -35,7 +36,7 @@ func newStore(t *testing.T, cacheBytes int64) store {
 	t.Cleanup(func() { _ = db.Close() })
 	c := prometheus.NewCounter(prometheus.CounterOpts{})
 	batches := batch.NewPool(db, rowcache.New(0), lifecycle.New(nil))
-	return store{NewLogs(db, wal.New(wal.Config{}), cacheBytes, Metrics{c, c, c}), batches}
+	return store{NewLogs(db, wal.New(wal.Config{}), storeerr.FromPebble, cacheBytes, Metrics{c, c, c}), batches}
 }
 
 func (s store) newLog(t *testing.T, shard base.ShardID) *Log {
@@ -186,45 +187,51 @@ func TestTheDataOfAnUncachedEntryIsFreed(t *testing.T) {
 	}
 }
 
-func TestALogThatWasLongKeepsNoMemoryOnceTruncated(t *testing.T) {
-	if testing.Short() {
-		t.Skip("slow; not with -short")
-	}
-	e := newStore(t, 8<<20)
+func TestALongLogKnowsItsSizeInBoundedMemory(t *testing.T) {
+	e := newStore(t, 1<<20)
 	l := e.newLog(t, 7)
-	last := uint64(layout.InitialIndex)
-	grow := func(n uint64) {
+	data := make([]byte, 2000)
+	var want []uint64 // the size of each entry
+	grow := func(from, term uint64, n, size int) {
 		var ents []raftpb.Entry
-		for i := range n {
-			ents = append(ents, raftpb.Entry{Term: 6, Index: last + 1 + i})
+		first, _ := l.Bounds()
+		want = want[:from-first]
+		for i := range uint64(n) {
+			ents = append(ents, raftpb.Entry{Term: term, Index: from + i, Data: data[:size]})
+			want = append(want, uint64(layout.EntryHeaderLen+size))
 		}
-		last += n
 		e.commit(t, func(b *batch.Batch) { l.Append(b, ents) })
 	}
-	held := func() int { return cap(l.worker.sizes) + l.worker.dropped }
-	for range 20 {
-		grow(10_000)
-	}
-	if held() < 200_000 {
-		t.Fatalf("sizes of %d entries of 200,000", held())
-	}
-	e.commit(t, func(b *batch.Batch) { l.Truncate(b, last-10, 6, raftpb.ConfState{}) })
-	if held() > 2000 {
-		t.Fatalf("the array of sizes holds %d for 10 entries", held())
-	}
-	if want := uint64(10 * layout.EntryHeaderLen); l.Bytes() != want {
-		t.Fatalf("%d bytes, want %d", l.Bytes(), want)
-	}
-	for range 10_000 { // one at a time, at a steady length
-		grow(1)
-		e.commit(t, func(b *batch.Batch) { l.Truncate(b, last-10, 6, raftpb.ConfState{}) })
-		if held() > 4000 {
-			t.Fatalf("the array of sizes has grown to %d for 10 entries", held())
+	check := func(tolerance uint64) {
+		t.Helper()
+		var sum uint64
+		for _, size := range want {
+			sum += size
+		}
+		if got := l.Bytes(); max(got, sum)-min(got, sum) > tolerance {
+			t.Fatalf("%d entries have %d bytes, want %d", len(want), got, sum)
+		}
+		if n := cap(l.worker.sizes); n > mostSpans {
+			t.Fatalf("%d entries take %d spans", len(want), n)
 		}
 	}
-	grow(10_000) // a conflict takes them back
-	e.commit(t, func(b *batch.Batch) { l.Append(b, []raftpb.Entry{{Term: 7, Index: last - 9_990, Data: []byte("x")}}) })
-	if held() > 4000 || l.Bytes() != 20*layout.EntryHeaderLen+1 {
-		t.Fatalf("the array of sizes holds %d, the log %d bytes", held(), l.Bytes())
+	for range 10 {
+		for _, size := range []int{0, 2000, 30} {
+			_, last := l.Bounds()
+			grow(last+1, 6, 100_000/(size+50), size)
+			check(0)
+		}
 	}
+	tolerance := 2 * 4 * l.Bytes() / mostSpans // a cut at each end
+	_, last := l.Bounds()
+	grow(last-5000, 7, 1, 10)
+	check(tolerance)
+	for len(want) > 0 {
+		first, _ := l.Bounds()
+		n := min(len(want), 777)
+		e.commit(t, func(b *batch.Batch) { l.Truncate(b, first+uint64(n)-1, 6, raftpb.ConfState{}) })
+		want = want[n:]
+		check(tolerance)
+	}
+	check(0)
 }
