@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -30,6 +31,9 @@ func newReporter(m *member) *report.Reporter {
 		OnAccepted: func(resp *pb.ReportResponse) {
 			m.applySplitLimits(resp.SplitBytes, resp.SplitRequests)
 			m.applyDrainMode(resp.Draining)
+			if resp.DownAfterMs > 0 {
+				m.store.SetDownAfter(time.Duration(resp.DownAfterMs) * time.Millisecond)
+			}
 		},
 		OnMembers:   m.announceLiveNodes,
 		AfterReport: func() { m.n.setHealth(m.n.checks.Ready() == nil) },

@@ -179,7 +179,7 @@ func (m *member) storeConfig() shard.Config {
 		WatchHistoryBytes: history, ViewDiskBytes: s.ViewDiskBytes,
 		Compaction: shard.Compaction{
 			Factor: uint64(s.LogFactor), FloorBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),
-			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes),
+			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes), DownAfter: s.DownAfter,
 		},
 
 		Flaws: m.flawsOf, MayLead: func(id base.StoreID) bool { return m.flawsOf(id) == 0 },

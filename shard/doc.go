@@ -53,7 +53,8 @@
 //	range_ingest                          bulk loading of staged tables                         ingestions
 //	range_restoring                       keeps readers away from unfinished restores
 //
-//	upkeep_compact, upkeep_catchup        Raft log truncation; followers that lag
+//	upkeep_compact, upkeep_catchup        Raft log truncation; the log after a Raft snapshot
+//	upkeep_backlog                        logs for members that are away or lag                 claims
 //	upkeep_expiry                         removal of expired rows                               sweeper
 //	upkeep_requests                       removal of old request records
 //	upkeep_space                          full disks, here and on other stores                  space

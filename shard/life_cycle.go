@@ -362,6 +362,7 @@ func (w *worker) retire(l *retirement) {
 	r.dispose(l.code, l.reason, l.err)
 	r.applyQueue.close(r, l.reason)
 	w.logs.total -= r.worker.logSeen
+	w.logs.setBacklog(r, 0)
 	r.worker.life.to(r.worker.life | lifeRetired)
 	if r.worker.rn != nil {
 		r.worker.log.Close() // its share of the entry cache

@@ -383,6 +383,14 @@ func (s *Store) AcceptSnapshot(m *engine.SnapshotMeta) error {
 			err = decline(m, "done", 0, "the replica already has index %d, and the Raft snapshot is at index %d",
 				own.commit.Load(), m.Applied.Index)
 		}
+		if err == nil && own != nil && own.commit.Load() == engine.InitialIndex && own.in.takeLateSplit() {
+			// The leader may still take the replica for empty. Raft responds to a snapshot at the initial index with that index.
+			initial := *m
+			initial.Applied.Index, initial.Applied.Term = engine.InitialIndex, engine.InitialTerm
+			own.in.pushFirst(&initial)
+			s.pool.Enqueue(uint64(m.Shard))
+			err = decline(m, "split-pending", waitSplit, "a split has just created the replica, and the Raft log may be enough")
+		}
 	}
 	return s.installs.declined(m, err)
 }

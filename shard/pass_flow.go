@@ -36,8 +36,8 @@ const (
 	mostEmpties = 64
 	// leastBacklog is the number of missing committed entries from which a follower has a backlog, which is mostly on the disk.
 	leastBacklog = 8
-	// weakShare is for how long a pass may read entries for a weak store that the quorums do not need.
-	weakShare = 2 * time.Millisecond
+	// readShare is for how long any pass may read entries for one store that the quorums do not need.
+	readShare = 2 * time.Millisecond
 )
 
 // flowQueue says in which queue of its peer a flow waits.
@@ -193,7 +193,8 @@ type peerWindow struct {
 	store   base.StoreID
 	bytes   int64                    // in flight, summed over the flows
 	recent  int64                    // acknowledged bytes, decaying over flowPeriod
-	paced   bool                     // writes may ignore the store's write rate limit, so appends keep to it
+	paced   bool                     // appends keep to the store's write rate limit; see serveSpare
+	lags    bool                     // a flow with a backlog has been waiting
 	waiting [neededQueue + 1][]*flow // an element counts only if its flow names that queue
 }
 
@@ -397,16 +398,25 @@ func (c *flowControl) serve() {
 	}
 }
 
-// serveSpare fills a window with entries for which no commit waits. Each may cost a disk read, during which all groups wait.
+// serveSpare fills a window with entries for which no commit waits. Each may cost a disk read, during which all groups wait. So a store
+// gets about half of a busy pass, which lets it gain on the writes, and a weak store gets less.
+//
+// A store that catches up at full speed may fall behind with its compactions. It would lower its write rate limit again and again, and
+// only foreground writes would yield. So appends keep to twice the limit: one half for those writes, and one for the backlog. Writes
+// ignore the limit of a weak store, and its appends keep to the limit itself.
 func (c *flowControl) serveSpare(p *peerWindow) {
 	s, now := c.w.store, c.w.now
 	g, began := &s.admissions, s.clock.Boot()
+	share, limits := max(readShare, began-now), int64(2)
+	if g.isWeak(p.store) {
+		share, limits = readShare, 1
+	}
 	for len(p.waiting[spareQueue]) > 0 && c.room(p) > 0 && (!p.paced || g.mayAppend(p.store, now)) {
 		size := c.serveNext(p, spareQueue)
 		if p.paced {
-			g.chargeAppend(p.store, size, now)
+			g.chargeAppend(p.store, size/limits, now)
 		}
-		if s.clock.Boot()-began > weakShare && g.isWeak(p.store) {
+		if s.clock.Boot()-began > share {
 			return // the responses cause further passes
 		}
 	}
@@ -437,6 +447,9 @@ func (c *flowControl) serveNext(p *peerWindow, queue flowQueue) int64 {
 		c.w.out.flush(s.cfg.Sender)
 	}
 	c.enqueue(f)
+	if f.owes() && r.worker.backlog != nil {
+		p.lags, p.paced = true, s.admissions.pacesAppends(p.store, true)
+	}
 	return dataBytes(ents)
 }
 
@@ -448,7 +461,8 @@ func (c *flowControl) tick() {
 	crowded := false
 	for _, p := range c.peers {
 		p.recent = int64(float64(p.recent) * kept)
-		p.paced = w.store.admissions.pacesAppends(p.store)
+		p.paced = w.store.admissions.pacesAppends(p.store, p.lags)
+		p.lags = p.lags && p.hasWaiting()
 		crowded = crowded || p.hasWaiting()
 	}
 	if !crowded {
@@ -466,8 +480,8 @@ func (c *flowControl) tick() {
 // read returns the entries from lo on that Raft wants for a follower. It returns none if they would only be owed, and Raft asks
 // again after the next response. Otherwise Raft would read 128 messages for each lagging follower, while other groups wait.
 //
-// Of a backlog, Raft gets only one entry for a probe, a weak store or a flow that has to wait. Hundreds of followers may
-// respond at once, and to read a full message for each would stop the worker for most of a second.
+// Of a backlog, Raft gets only one entry for a probe, a weak store, a member that lags or a flow that has to wait. Hundreds of
+// followers may respond at once, and to read a full message for each would stop the worker for most of a second.
 func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 	var reader *flow
 	full, probing := false, false
@@ -491,7 +505,7 @@ func (c *flowControl) read(r *replica, lo, hi, maxSize uint64) ([]raftpb.Entry, 
 	}
 	if lo+leastBacklog <= r.commit.Load() {
 		switch {
-		case reader != nil && (c.takesTurns(reader.peer) || c.w.store.admissions.isWeak(reader.peer.store)):
+		case reader != nil && (r.worker.backlog != nil || c.takesTurns(reader.peer) || c.w.store.admissions.isWeak(reader.peer.store)):
 			hi, reader.unread = lo+1, true
 		case reader == nil && probing:
 			hi = lo + 1

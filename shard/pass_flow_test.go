@@ -150,8 +150,8 @@ func TestEntriesThatAreLostUnnoticedAreSentAgain(t *testing.T) {
 		l.queue, l.queued = nil, 0
 	}
 	l.carryUntil("n3 has caught up", l.caughtUp)
-	// Entries that leave between a loss and its discovery are rejected, and have to be sent again too.
-	if limit := lost + leastFlowWindow + backlogBytes; lost == 0 || l.sent > limit || l.repeated > 0 {
+	// Entries that leave between a loss and its discovery are rejected, and have to be sent again too. They fill at most a window.
+	if limit := lost + leastFlowWindow + 10*thinTickBytes + backlogBytes; lost == 0 || l.sent > limit || l.repeated > 0 {
 		t.Errorf("%d bytes were lost and %d sent, want at most %d; n3 got %d that it had", lost, l.sent, limit, l.repeated)
 	}
 }
@@ -297,23 +297,30 @@ func TestWritesWaitForAWeakFollowerOnlyIfTheQuorumNeedsIt(t *testing.T) {
 	}
 }
 
-func TestAPassReadsAWeakStoresBacklogOnlyBriefly(t *testing.T) {
-	const entries = 3 * leastBacklog
-	c := newCluster(t, 3, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return s != 3 } })
+func TestAPassReadsABacklogOnlyBriefly(t *testing.T) {
+	for _, weak := range []bool{false, true} {
+		t.Run(fmt.Sprint("weak=", weak), func(t *testing.T) { testAPassReadsABacklogOnlyBriefly(t, weak) })
+	}
+}
+
+func testAPassReadsABacklogOnlyBriefly(t *testing.T, weak bool) {
+	const entries, value = 3 * leastBacklog, 1 << 10
+	c := newCluster(t, 3, func(cfg *Config) { cfg.MayLead = func(s base.StoreID) bool { return !weak || s != 3 } })
 	lead, ids := c.nodes[1], c.createLedByOne(6)
 	c.stop(c.nodes[3])
 	for i, id := range ids {
 		for k := range entries {
-			c.put(id, fmt.Sprintf("%04d/%d", i, k), "v")
+			c.put(id, fmt.Sprintf("%04d/%d", i, k), strings.Repeat("v", value))
 		}
 	}
 	c.ticks(30) // the leaders quiesce, and empty their caches
 	read, most := 0.0, 0
-	lead.onBoot = func() { // each read from the disk takes longer than the share
-		if now := testutil.Metric(t, lead.counts, "shardd_engine_entry_cache_miss_bytes_total"); now != read {
-			read = now
-			lead.skew.Add(int64(weakShare + 1))
+	lead.onBoot = func() { // each read of a whole backlog takes longer than the share
+		now := testutil.Metric(t, lead.counts, "shardd_engine_entry_cache_miss_bytes_total")
+		if now-read > 2*leastBacklog*value {
+			lead.skew.Add(int64(readShare + 1))
 		}
+		read = now
 	}
 	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		backlogs := 0
@@ -326,7 +333,7 @@ func TestAPassReadsAWeakStoresBacklogOnlyBriefly(t *testing.T) {
 	})
 	c.start(c.nodes[3])
 	for i, id := range ids {
-		c.everywhere(id, fmt.Sprintf("%04d/%d", i, entries-1), "v")
+		c.everywhere(id, fmt.Sprintf("%04d/%d", i, entries-1), strings.Repeat("v", value))
 	}
 	lead.onBoot = nil
 	if most != 1 {

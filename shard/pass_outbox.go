@@ -90,6 +90,7 @@ func (o *outbox) post(r *replica, m *raftpb.Message) {
 		m.Index = max(w.store.recordedCeiling(), w.store.locks.shared.Floor())
 	}
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
+	r.worker.tellBacklog(m)
 	o.add(store, raftwire.RaftMessage{
 		Shard: r.shard, From: r.id, To: to, FromStore: w.store.cfg.Store, ToStore: store, Msg: *m,
 		LeaseAck: w.leaseAck(r, m, store),

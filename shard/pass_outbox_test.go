@@ -247,7 +247,8 @@ type shipper struct {
 	mu    sync.Mutex
 	queue []SnapshotRequest
 
-	hold bool // requests stay in the queue
+	hold  bool  // requests stay in the queue
+	bytes int64 // of the snapshots that were accepted
 }
 
 func (s *shipper) Send(req SnapshotRequest) {
@@ -316,6 +317,7 @@ func (s *shipper) stage(req SnapshotRequest, to *testNode) (*engine.SnapshotMeta
 	if err := to.store.AcceptSnapshot(m); err != nil {
 		return nil, nil, err
 	}
+	s.bytes += int64(m.ApproxBytes)
 	st, err := stageView(v, m, to.eng, s.c.stagings())
 	return m, st, err
 }

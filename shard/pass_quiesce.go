@@ -115,7 +115,8 @@ func (w *worker) mayQuiesce(r *replica) bool {
 	switch {
 	case rw.ticks > 0 || rw.readyInFlight() || rw.awaitsSync || rw.withheld || r.hasRequests() || len(rw.sending()) > 0,
 		r.applyQueue.bytes.Load() > 0 || st.Applied < st.Commit || rw.rn.HasReady(),
-		w.turns-rw.activeAt < longLogTicks && w.logs.isLong(r):
+		w.turns-rw.activeAt < longLogTicks && w.logs.isLong(r),
+		w.logs.backlogHasEnded(r):
 		return false
 	case !rw.leads:
 		return true

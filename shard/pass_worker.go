@@ -209,6 +209,7 @@ func (w *worker) collect() {
 		w.replicas = slices.Insert(w.replicas, at, r)
 		w.byShard[uint64(r.shard)] = r
 		w.logs.count(r)
+		w.logs.assumeBacklog(r)
 		if r.worker.activity == activityStarting {
 			w.startQuiesced(r)
 		} else {
@@ -552,6 +553,7 @@ func (w *worker) stepMessages(r *replica) {
 		}
 		if fromLeader(m.msg.Type) && m.msg.Term >= r.worker.term {
 			r.silent.Store(0)
+			w.logs.setBacklog(r, m.msg.RejectHint) // see tellBacklog
 		}
 		if fromLeader(m.msg.Type) {
 			w.checkCommitted(r, &m.msg)

@@ -344,7 +344,7 @@ func (l *lifecycle) publishSplit(left *replica, made []half, leads bool, ownLock
 				"shard", made[i].desc.Shard, "error", err)
 			continue
 		}
-		r.in.campaign = leads
+		r.in.campaign, r.in.lateSplit = leads, made[i].replaces != nil
 		r.worker.predecessor = made[i].replaces
 		s.inheritLoad(r, left, made[i].share)
 		born, overs = append(born, r), append(overs, made[i].replaces)

@@ -103,6 +103,7 @@ type inbox struct {
 	sync.Mutex
 	closed      wire.Code // not OK: refuse with this, and reason
 	campaign    bool
+	lateSplit   bool        // a split has created the replica after its leader had found it uninitialised
 	gone        bool        // no worker reads this inbox any more
 	parking     atomic.Bool // park is set; read without the lock
 	reason      string
@@ -119,6 +120,14 @@ type inbox struct {
 	writeBytes  atomic.Int64 // unproposed, here and in worker.writes
 	uncommitted atomic.Int64 // bytes of worker.pending and worker.unbound
 	readCount   atomic.Int64 // unanswered, wherever they are
+}
+
+// takeLateSplit returns lateSplit, and clears it.
+func (in *inbox) takeLateSplit() (was bool) {
+	in.Lock()
+	defer in.Unlock()
+	was, in.lateSplit = in.lateSplit, false
+	return was
 }
 
 // rareInbox is the part of an inbox that is empty nearly always.

@@ -24,7 +24,7 @@ type replicaWorker struct {
 	lifeCycleState  // life_cycle.go
 	memberState     // life_membership.go
 	snapshotState   // life_snapshot.go, upkeep_catchup.go
-	truncationState // upkeep_compact.go
+	truncationState // upkeep_compact.go, upkeep_backlog.go
 }
 
 // readyInFlight reports whether a Ready of the group is not advanced, or not durable.
@@ -48,16 +48,17 @@ type lifeCycleState struct {
 
 // tickState says how much attention a replica gets from its worker.
 type tickState struct {
-	activity activity
-	listed   bool   // in worker.awake
-	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
-	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
-	awakeFor int32  // ticks since it was last woken, up to wakeTicks; checkQuorum starts it below 0
-	shedWait int32  // ticks until the next attempt to give the leadership away; it outlasts a leadership on purpose
-	ticks    int    // not yet given to Raft
-	activeAt uint64 // worker.turns when it last had an entry or was woken
-	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady
-	visited  uint64 // number of the pass that last picked the replica up
+	activity     activity
+	listed       bool   // in worker.awake
+	noticeQueued bool   // in outbox.noticed
+	unusual      bool   // the visit at hand does more than replicate writes, so the replica may have to wake
+	steadyAt     int32  // position in worker.steady, plus 1; 0 unless it is steady
+	awakeFor     int32  // ticks since it was last woken, up to wakeTicks; checkQuorum starts it below 0
+	shedWait     int32  // ticks until the next attempt to give the leadership away; it outlasts a leadership on purpose
+	ticks        int    // not yet given to Raft
+	activeAt     uint64 // worker.turns when it last had an entry or was woken
+	tidiedAt     uint64 // worker.turns when a look last truncated its log, or when it became steady
+	visited      uint64 // number of the pass that last picked the replica up
 }
 
 // readyProgress follows a replica's Ready from the pass that takes it until it is advanced.
@@ -73,11 +74,10 @@ type readyProgress struct {
 
 // outgoingState holds the messages that a replica has not sent yet.
 type outgoingState struct {
-	held         []raftpb.Message // messages that wait for a sync, in order
-	notices      []notice         // delayed commit notices
-	flows        *flow            // list of a leader's streams of entries (pass_flow.go)
-	noticeDue    time.Duration    // when notices must be sent; may be never
-	noticeQueued bool             // in outbox.noticed
+	held      []raftpb.Message // messages that wait for a sync, in order
+	notices   []notice         // delayed commit notices
+	flows     *flow            // list of a leader's streams of entries (pass_flow.go)
+	noticeDue time.Duration    // when notices must be sent; may be never
 }
 
 // leaderState is a replica's leadership, and the requests to give it away.
@@ -130,7 +130,8 @@ type memberState struct {
 // truncationState decides how much of a replica's Raft log is kept.
 type truncationState struct {
 	compaction compaction
-	logSeen    uint64 // bytes of this Raft log that worker.total counts
+	backlog    *backlog // nil: no member lags
+	logSeen    uint64   // bytes of this Raft log that worker.total counts
 }
 
 // inflightReady is the part of a Ready that is needed until it is advanced. A whole raft.Ready is four times as large,

@@ -36,6 +36,7 @@ type Store struct {
 	lifecycle  lifecycle
 	admissions admissions
 	ceiling    ceiling
+	claims     claims
 	installs   installs
 	ingestions ingestions
 	faults     faults
@@ -123,6 +124,7 @@ func New(cfg Config) (*Store, error) {
 func (s *Store) initParts() {
 	cfg := &s.cfg
 	s.feeds.init(cfg)
+	s.claims.init(&cfg.Compaction, s.engine)
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(s)
 	s.space = space.New(space.Config{
@@ -215,6 +217,7 @@ func (s *Store) idle() bool {
 // tick gives the workers a tick. Workers without awake replicas get it only if idle is true.
 func (s *Store) tick(idle bool) {
 	s.peerStores.findLostSupport()
+	s.claims.decide(s.clock)
 	for _, w := range s.workers {
 		if w.idle.Load() && !idle {
 			continue

@@ -26,7 +26,7 @@ const (
 	// catchUpSlack is for how many election timeouts a follower may make no progress, for example while it restarts. A round
 	// may last that much longer than twice the shortest one.
 	catchUpSlack = 30
-	// pinFactor is how many times the size of its shard a pinned log may have, if that is more than the store's cap.
+	// pinFactor is how many times the size of its shard a pinned log may have, if that is more than Compaction.SurplusBytes.
 	pinFactor = 16
 )
 
@@ -166,7 +166,7 @@ func (c *logCompactor) pinLimit(r *replica) uint64 {
 	s := c.w.store
 	size, _ := r.sizeNow(c.w.now)
 	_, free, low, _ := s.engine.Space()
-	return max(c.budget(r), min(max(s.cfg.Compaction.StoreCapBytes, pinFactor*size), free-min(low, free)))
+	return max(c.budget(r), min(max(s.cfg.Compaction.SurplusBytes, pinFactor*size), free-min(low, free)))
 }
 
 func (c *logCompactor) reportUnpinned(r *replica, to base.ReplicaID, index uint64, why string) {

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"time"
@@ -21,23 +22,27 @@ import (
 // state that allows them. After a crash before they are durable, the log is longer.
 //
 // The budget follows section 5.1.2 of the Raft thesis: a log is worth its space while a follower catches up from it
-// more cheaply than by a snapshot. So a log may be Factor times as large as its shard, within a floor, a cap for each
-// shard and a cap for the store, which lowers the largest logs first.
+// more cheaply than by a snapshot. So a log may be Factor times as large as its shard, and at least as large as the floor.
 //
-// That budget is for a log that somebody needs. Followers, and leaders that know that all members have the log, keep
-// less: just enough for a new leader to feed replicas that were a little behind, or that stopped together with the old
-// leader. That is SpareBytes of all logs that are written to, and on followers what was applied within the last
-// election timeout. So entries are mostly deleted before they sink into the lower levels of the engine; with a log of 1
-// GiB a store's compactions were more than twice as far behind (docs/design/storage.md#how-much-log-is-kept). From its
-// election on, a leader keeps what a member lacks that it cannot reach.
+// That budget is for a log that a lagging member needs, if the store has room for it (upkeep_backlog.go). All other logs share
+// SurplusBytes, which lowers the largest first. While they are written to, they keep much less: just enough for a new leader to feed
+// replicas that were a little behind, or that stopped together with the old leader. That is SpareBytes of all those logs, and on
+// followers what was applied within the last election timeout. So entries are mostly deleted before they sink into the lower levels
+// of the engine; with a log of 1 GiB a store's compactions were more than twice as far behind
+// (docs/design/storage.md#how-much-log-is-kept).
 
 // Compaction says how much of the Raft logs is kept. Sizes are in bytes.
 type Compaction struct {
 	FloorBytes    uint64 // every log may have so much: 1 MiB
-	ShardCapBytes uint64 // no log has more, except for a snapshot and the catch-up after it: 64 MiB
-	StoreCapBytes uint64 // nor have all together: 1 GiB
+	ShardCapBytes uint64 // no log has more, except for a snapshot and the catch-up after it: no limit
+	StoreCapBytes uint64 // nor have all together: no limit but the free space
 	SpareBytes    uint64 // of all logs that are written to together, if nobody is known to need more: 32 MiB
 	Factor        uint64 // log bytes per byte of the shard: 4. More feeds longer outages from the log
+	// SurplusBytes bounds the logs that no member needs, and apart from them those whose members are overdue: StoreCapBytes if that is
+	// set, otherwise 1 GiB.
+	SurplusBytes uint64
+	// DownAfter is for how long a member may take no entry before it begins to be overdue: 5 min. Store.SetDownAfter changes it.
+	DownAfter time.Duration
 	// PinTimeout is for how long a snapshot in flight keeps the log above its index. A snapshot that takes longer is
 	// useless if the log has been truncated by then. 0: until it ends, since a large shard may need any time.
 	PinTimeout time.Duration
@@ -45,10 +50,12 @@ type Compaction struct {
 
 func (c Compaction) withDefaults() Compaction {
 	orElse(&c.FloorBytes, defaults.LogFloorBytes)
-	orElse(&c.ShardCapBytes, defaults.LogShardCapBytes)
-	orElse(&c.StoreCapBytes, defaults.LogStoreCapBytes)
+	orElse(&c.SurplusBytes, cmp.Or(c.StoreCapBytes, 1<<30))
+	orElse(&c.ShardCapBytes, math.MaxUint64)
+	orElse(&c.StoreCapBytes, math.MaxUint64)
 	orElse(&c.SpareBytes, defaults.LogSpareBytes)
 	orElse(&c.Factor, defaults.LogFactor)
+	orElse(&c.DownAfter, defaults.DownAfter)
 	return c
 }
 
@@ -57,7 +64,7 @@ type logCompactor struct {
 	w *worker
 
 	truncations *engine.Batch // of the pass at hand; nil: none
-	logLevel    uint64        // budget that the store's cap leaves to each log
+	logLevel    uint64        // budget of each log without a granted backlog
 	spareLevel  uint64        // budget for what no member needs
 	spareAge    int           // ticks since spareLevel was calculated
 	total       uint64        // bytes of the logs of all replicas
@@ -77,6 +84,7 @@ type compaction struct {
 func (c *logCompactor) compact(r *replica, ticks int) (done bool) {
 	rw := &r.worker
 	rw.compaction.follow(rw.leads, rw.term, ticks)
+	c.updateBacklog(r)
 	rw.compaction.age(r.applied.Load(), ticks, c.w.store.cfg.ElectionTick)
 	if len(rw.sending())+len(rw.catching()) > 0 {
 		c.movePins(r)
@@ -94,8 +102,15 @@ func (c *logCompactor) compact(r *replica, ticks int) (done bool) {
 	if c.truncations == nil {
 		c.truncations = c.w.store.engine.NewBatch()
 	}
+	if rw.leads && rw.backlogIsRefused() && to > rw.backlog.index {
+		c.w.store.log.Info("the Raft log for a lagging replica exceeds the free space, log-store-cap or down-after; the replica will "+
+			"need a Raft snapshot", "leader", r.String(), "lacks_bytes", c.bytesAbove(r, rw.backlog.index))
+	}
 	rw.log.Truncate(c.truncations, to, term, *at)
 	rw.history.truncated(to)
+	if rw.backlog != nil {
+		c.updateBacklog(r)
+	}
 	m := c.w.store.metrics
 	m.truncations.Inc()
 	m.truncatedEntries.Add(float64(to - first + 1))
@@ -121,6 +136,9 @@ func (c *logCompactor) truncation(r *replica) (first, to uint64, conf *raftpb.Co
 	if bytes > budget { // a smaller log is within every budget, which saves an estimate of the shard's size
 		budget = c.budget(r)
 	}
+	if rw.backlogIsRefused() {
+		budget = min(budget, cfg.Compaction.FloorBytes)
+	}
 	if keep := min(budget, c.spareLevel); keep < budget && bytes > keep {
 		if first, to, conf = c.truncationFor(r, keep, true); conf != nil {
 			return first, to, conf
@@ -142,7 +160,7 @@ func (c *logCompactor) truncationFor(r *replica, budget uint64, spare bool) (fir
 		keep = budget / 4
 	}
 	to = last - min(last-first+1, entriesOf(keep, bytes, last-first+1))
-	limit := c.mayTruncate(r, first, last, bytes, budget, spare)
+	limit := c.mayTruncate(r, first, last, spare)
 	at, known := rw.history.at(to)
 	if !known && bytes > 2*budget {
 		// The configurations within the log of an earlier incarnation are not known, only the one at its end.
@@ -183,14 +201,18 @@ func (c *logCompactor) budget(r *replica) uint64 {
 	if c.w.store.space.Level() != engine.SpaceOK {
 		return min(cfg.FloorBytes, c.logLevel)
 	}
+	most := c.logLevel
+	if r.worker.backlogIsGranted() {
+		most = cfg.ShardCapBytes
+	}
 	r.sizeNow(c.w.now)
 	// Only the tables count: a few keys that are written over and over are no reason for a longer log.
-	return min(max(cfg.FloorBytes, min(r.size.TableBytes(), cfg.ShardCapBytes)*cfg.Factor), cfg.ShardCapBytes, c.logLevel)
+	return min(max(cfg.FloorBytes, r.size.TableBytes()*cfg.Factor), most)
 }
 
 // mayTruncate returns the highest index that may be truncated. With spare set, no member may lack a truncated entry,
 // whether it can be reached or not.
-func (c *logCompactor) mayTruncate(r *replica, first, last, bytes, budget uint64, spare bool) uint64 {
+func (c *logCompactor) mayTruncate(r *replica, first, last uint64, spare bool) uint64 {
 	rw := &r.worker
 	limit := min(r.applied.Load(), last) // the batch of the applied state is in the engine's log before the truncation
 	if pin, ok := rw.pinned(); ok {
@@ -198,6 +220,9 @@ func (c *logCompactor) mayTruncate(r *replica, first, last, bytes, budget uint64
 	}
 	switch {
 	case !rw.leads && spare:
+		if b := rw.keptBacklog(); b != nil {
+			limit = min(limit, b.index)
+		}
 		return min(limit, rw.compaction.old) // this follower may have to lead others that are a little behind
 	case !rw.leads:
 		return limit
@@ -205,26 +230,21 @@ func (c *logCompactor) mayTruncate(r *replica, first, last, bytes, budget uint64
 		return min(limit, first-1) // no follower has answered yet
 	}
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
-		if base.ReplicaID(id) == r.id || !spare && (pr.State == tracker.StateSnapshot || !r.isActive(id, &pr, c.w.now)) {
-			return
-		}
-		has := pr.Match
+		has, needed := rw.servedFrom(&pr)
 		switch {
-		case spare && pr.State == tracker.StateSnapshot:
-			has = max(has, pr.PendingSnapshot)
-		case spare && has == 0: // not heard of since our election: it may lack anything
-			limit = min(limit, first-1)
+		case base.ReplicaID(id) == r.id:
 			return
-		case spare && pr.State == tracker.StateProbe && has+1 < first && pr.Next >= first:
-			has = pr.Next - 1 // its snapshot has been installed, its response is on its way
-		case !spare && pr.State == tracker.StateProbe:
-			has = max(has, pr.Next-1) // what raft believes it to have; below Match it knows
+		case spare && !needed && pr.State == tracker.StateSnapshot:
+			has, needed = max(pr.Match, pr.PendingSnapshot), true
+		case !spare:
+			has = pr.Match
+			if pr.State == tracker.StateProbe {
+				has = max(has, pr.Next-1) // what raft believes it to have; below Match it knows
+			}
+			needed = pr.State != tracker.StateSnapshot && r.isActive(id, &pr, c.w.now) && c.bytesAbove(r, has) <= c.budget(r)
 		}
-		if has+1 < first || has >= limit {
-			return
-		}
-		if spare || entryBytes(last-has, bytes, last-first+1) <= budget {
-			limit = has
+		if needed && has+1 >= first {
+			limit = min(limit, has)
 		}
 	})
 	return limit
@@ -260,27 +280,25 @@ func (c *compaction) keepAbove(index uint64, ticks int) {
 	c.aged, c.old = -int32(ticks), min(c.old, index)
 }
 
-// levelLogs finds the budget that the store's cap leaves to the largest logs. It wakes quiesced replicas whose log is
-// larger and can be cut. It runs at each tick and is cheap unless the cap is reached.
+// levelLogs finds the budget that is left to the largest logs without a granted backlog. It wakes quiesced replicas whose log is
+// larger or has been refused, and can be cut. It runs at each tick and is cheap unless a limit is reached.
 func (c *logCompactor) levelLogs() {
-	s := c.w.store
+	s, cfg := c.w.store, &c.w.store.cfg.Compaction
 	s.logBytes[c.w.index].Store(c.total)
-	total := s.totalLogBytes()
-	limit := s.cfg.Compaction.StoreCapBytes
-	c.logLevel = s.cfg.Compaction.ShardCapBytes
-	if total <= limit {
+	total, granted := s.totalLogBytes(), s.claims.granted.Load()
+	limit := min(cfg.SurplusBytes, cfg.StoreCapBytes-min(granted, cfg.StoreCapBytes))
+	c.logLevel = cfg.ShardCapBytes
+	if total-min(granted, total) > limit {
+		c.logLevel = min(c.logLevel, level(s.claims.otherLogs(s.replicas.unordered()), limit))
+	} else if !s.claims.excess.Load() {
 		return
 	}
-	s.replicas.RLock()
-	sizes := make([]uint64, 0, len(s.replicas.byShard))
-	for _, r := range s.replicas.byShard {
-		sizes = append(sizes, r.logBytes())
-	}
-	s.replicas.RUnlock()
-	c.logLevel = min(c.logLevel, level(sizes, limit))
 	for _, r := range c.w.replicas {
 		rw := &r.worker
-		if rw.awake() || rw.waking || rw.disposed() || rw.parked() || rw.inflight() || r.uninitialised() || r.logBytes() <= c.logLevel {
+		if rw.awake() || rw.waking || rw.disposed() || rw.parked() || rw.inflight() || r.uninitialised() {
+			continue
+		}
+		if rw.backlogIsGranted() || r.logBytes() <= c.logLevel && !rw.backlogIsRefused() {
 			continue
 		}
 		if _, _, conf := c.truncation(r); conf != nil { // a log that cannot be cut would wake the replica in vain, again and again

@@ -228,9 +228,9 @@ func (g *admissions) appendSpared(spared []base.StoreID, d *base.Descriptor) []b
 	return spared
 }
 
-// pacesAppends reports whether appends to a store have to ask mayAppend.
-func (g *admissions) pacesAppends(store base.StoreID) bool {
-	return g.limiting.Load() && g.isWeak(store)
+// pacesAppends reports whether appends to a store have to ask mayAppend. lags says that the store is catching up.
+func (g *admissions) pacesAppends(store base.StoreID, lags bool) bool {
+	return g.limiting.Load() && (lags || g.isWeak(store))
 }
 
 func (g *admissions) mayAppend(store base.StoreID, now time.Duration) bool {

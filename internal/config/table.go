@@ -277,8 +277,8 @@ func Table(c *Config) []*Setting {
 			{Name: "down-after", Value: durationVar(&c.DownAfter, defaults.DownAfter), Field: "DownAfter",
 				Range: atLeast(10 * time.Second), GoRange: atLeast(0), Agree: ShouldAgree,
 				Doc: "Time after which the replicas of an unresponsive node are rebuilt on other nodes. A shorter time restores " +
-					"redundancy sooner, but may copy data for a node that is only restarting. `shardctl balance limits` overrides " +
-					"this setting for the cluster."},
+					"redundancy sooner, but may copy data for a node that is only restarting. Until then, the other nodes keep " +
+					"their Raft logs for it. `shardctl balance limits` overrides this setting for the cluster."},
 			{Name: "split-size", Value: bytesVar(&c.SplitBytes, 0), Field: "SplitBytes",
 				Range: atLeast(1 << 20), GoRange: unchecked, Agree: ShouldAgree,
 				Doc: "Size on disk at which a shard is split. At twice that size, the shard rejects writes that add data until the " +
@@ -347,14 +347,14 @@ func Table(c *Config) []*Setting {
 			{Name: "log-floor", Value: bytesVar(nil, defaults.LogFloorBytes), Field: "LogFloorBytes",
 				Doc:  "Amount of Raft log that a shard may keep for its followers, however small the shard is.",
 				Zero: meansDefault},
-			{Name: "log-shard-cap", Value: bytesVar(nil, defaults.LogShardCapBytes), Field: "LogShardCapBytes",
+			{Name: "log-shard-cap", Value: bytesVar(nil, 0), Field: "LogShardCapBytes",
 				Doc: "Maximum amount of Raft log that one shard keeps for a follower, however large the shard is. The limit may be " +
 					"exceeded while a follower catches up after a Raft snapshot.",
-				Zero: meansDefault},
-			{Name: "log-store-cap", Value: bytesVar(nil, defaults.LogStoreCapBytes), Field: "LogStoreCapBytes",
-				Doc: "Maximum total size of the node's Raft logs. Above it, the largest Raft logs are truncated first, except for " +
-					"entries that a follower needs to catch up after a Raft snapshot.",
-				Zero: meansDefault},
+				Zero: "means that only log-factor applies"},
+			{Name: "log-store-cap", Value: bytesVar(nil, 0), Field: "LogStoreCapBytes",
+				Doc: "Maximum total size of the node's Raft logs. Above it, the node gives up the logs of single shards, first " +
+					"those whose Raft snapshots cost least. It keeps the entries that a follower needs after a Raft snapshot.",
+				Zero: "means half of the free space above disk-low for lagging followers, and 1GiB once down-after has passed"},
 			{Name: "log-spare", Value: bytesVar(nil, defaults.LogSpareBytes), Field: "LogSpareBytes",
 				Doc: "Extra Raft log to keep, summed over active shards, so that a new leader can catch a follower up without a Raft " +
 					"snapshot. A larger value causes more compactions, because an entry moves to the engine's tables if it is still " +

@@ -2329,6 +2329,8 @@ type ReportResponse struct {
 	SplitBytes *uint64 `protobuf:"varint,9,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
 	// Requests per second at which shards split by load; 0: none do.
 	SplitRequests *float64 `protobuf:"fixed64,10,opt,name=split_requests,json=splitRequests,proto3,oneof" json:"split_requests,omitempty"`
+	// The cluster's down-after, until which nodes keep their Raft logs for an absent node; 0 if the receiver does not know.
+	DownAfterMs uint64 `protobuf:"varint,11,opt,name=down_after_ms,json=downAfterMs,proto3" json:"down_after_ms,omitempty"`
 	// The record of the access document, in the fixed layout of package placement, if it is later than that of the reporting
 	// node.
 	Access []byte `protobuf:"bytes,60,opt,name=access,proto3" json:"access,omitempty"`
@@ -2421,6 +2423,13 @@ func (x *ReportResponse) GetSplitBytes() uint64 {
 func (x *ReportResponse) GetSplitRequests() float64 {
 	if x != nil && x.SplitRequests != nil {
 		return *x.SplitRequests
+	}
+	return 0
+}
+
+func (x *ReportResponse) GetDownAfterMs() uint64 {
+	if x != nil {
+		return x.DownAfterMs
 	}
 	return 0
 }
@@ -5659,7 +5668,7 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\alagging\x18\x11 \x03(\x04R\alagging\x12\x18\n" +
 	"\arefusal\x18\x12 \x01(\tR\arefusal\x12\x1d\n" +
 	"\n" +
-	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\xbc\x04\n" +
+	"kept_aside\x18\x13 \x01(\bR\tkeptAside\"\xe0\x04\n" +
 	"\x0eReportResponse\x12F\n" +
 	"\taddresses\x18\x01 \x03(\v2(.shardd.v1.ReportResponse.AddressesEntryR\taddresses\x12\x1b\n" +
 	"\twant_full\x18\x02 \x01(\bR\bwantFull\x12\x1d\n" +
@@ -5671,7 +5680,8 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\vsplit_bytes\x18\t \x01(\x04H\x00R\n" +
 	"splitBytes\x88\x01\x01\x12*\n" +
 	"\x0esplit_requests\x18\n" +
-	" \x01(\x01H\x01R\rsplitRequests\x88\x01\x01\x12\x16\n" +
+	" \x01(\x01H\x01R\rsplitRequests\x88\x01\x01\x12\"\n" +
+	"\rdown_after_ms\x18\v \x01(\x04R\vdownAfterMs\x12\x16\n" +
 	"\x06access\x18< \x01(\fR\x06access\x12/\n" +
 	"\bversions\x18( \x01(\v2\x13.shardd.v1.VersionsR\bversions\x122\n" +
 	"\amembers\x18\x1f \x01(\v2\x18.shardd.v1.MemberChangesR\amembers\x1a<\n" +

@@ -216,6 +216,22 @@ func TestAClockThatIsAheadOnceTrimsNoHistory(t *testing.T) {
 	}
 }
 
+func TestTheMetaLeaderSendsTheClustersDownAfter(t *testing.T) {
+	dir := placement.NewDirectory(memKV{})
+	cache := NewPolicyCache(dir, clock.System(), NodeSettings{DownAfter: time.Minute})
+	if d := cache.downAfter(); d != 0 {
+		t.Errorf("%s is sent before the policy was read", d)
+	}
+	for _, c := range []struct{ set, want time.Duration }{{0, time.Minute}, {time.Hour, time.Hour}} {
+		if _, err := dir.UpdateBalance(t.Context(), func(b *placement.Balance) error { b.DownAfter = c.set; return nil }); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := cache.Reload(t.Context()); err != nil || cache.downAfter() != c.want {
+			t.Errorf("%s is sent, want %s: %v", cache.downAfter(), c.want, err)
+		}
+	}
+}
+
 func TestTheMetaLeaderSendsTheLargestSplitSizeOfAllRules(t *testing.T) {
 	ctx, dir := t.Context(), placement.NewDirectory(memKV{})
 	cache := NewPolicyCache(dir, clock.System(), NodeSettings{Split: shard.SplitLimits{Bytes: 32 << 10, Requests: -1}})

@@ -197,6 +197,17 @@ func (b *PolicyCache) splitLimits() (size *uint64, requests *float64) {
 	return &bytes, &rate
 }
 
+// downAfter returns the cluster's down-after, which the meta leader sends to all nodes, or 0 if the policy has not been read yet.
+func (b *PolicyCache) downAfter() time.Duration {
+	b.mu.Lock()
+	p, read := b.policy, b.read
+	b.mu.Unlock()
+	if !read {
+		return 0
+	}
+	return p.PlanConfig().DownAfter
+}
+
 // Effective returns the rule for a shard that starts at a routing key.
 func (p *Policy) Effective(start []byte) rules.Effective {
 	set := p.forPlan.Set()

@@ -143,6 +143,7 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 		resp.Draining = marks.Mode(report.Node.ID).String()
 	}
 	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
+	resp.DownAfterMs = uint64(r.Policy.downAfter().Milliseconds())
 	r.Access.OnReport(ctx, req, resp)
 	return resp, nil
 }
