@@ -23,8 +23,6 @@ const (
 	SnapshotRate      = 32 << 20 // bytes per second, in each direction; an adaptive rate starts here
 	LogFactor         = 4
 	LogFloorBytes     = 1 << 20
-	LogShardCapBytes  = 64 << 20
-	LogStoreCapBytes  = 1 << 30
 	LogSpareBytes     = 32 << 20
 )
 
