@@ -370,7 +370,7 @@ func (v *ClusterView) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) N
 	right := v.rightOf(sh)
 	if why := v.whyNotMerged(cfg, sh, right); why != "" {
 		tr.note("merge", why)
-		if base.CutsKeyspace([]byte(sh.End)) {
+		if base.CutsKeyspace([]byte(sh.End)) || right != nil && right.readyToMerge && v.tooLargeTogether(sh, right) {
 			// The shards may shrink without changing their class. The time is rounded, so that repeated checks schedule only one more.
 			v.recheckUnlessTraced(tr, sh, v.now.Truncate(cfg.MergeColdFor)+cfg.MergeColdFor)
 		}
@@ -429,6 +429,10 @@ func (v *ClusterView) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trac
 
 func (s *Shard) smallAndCold() bool { return s.class&classSmall != 0 && s.class&classCold != 0 }
 
+func (v *ClusterView) tooLargeTogether(l, r *Shard) bool {
+	return l.Size+r.Size > min(v.splitSize(l), v.splitSize(r))/2
+}
+
 // whyNotMerged returns why a shard that is ready to merge is not merged with its right neighbour, or an empty string
 // if it is.
 func (v *ClusterView) whyNotMerged(cfg *Config, l, r *Shard) string {
@@ -443,7 +447,7 @@ func (v *ClusterView) whyNotMerged(cfg *Config, l, r *Shard) string {
 		return fmt.Sprintf("the right neighbour %s has a different number of replicas", r.ID)
 	case v.rules.Boundary(l.Start, r.End) != "":
 		return fmt.Sprintf("a rule begins between the shard and its right neighbour %s", r.ID)
-	case l.Size+r.Size > v.splitSize(l)/2 || l.Size+r.Size > v.splitSize(r)/2:
+	case v.tooLargeTogether(l, r):
 		return fmt.Sprintf("after a merge with %s, the shard would be large enough to split again soon", r.ID)
 	case base.CutsKeyspace([]byte(l.End)):
 		return "" // the load does not matter

@@ -20,6 +20,7 @@ type Planner struct {
 	backoffs    map[base.ShardID]*backoff
 	streaks     map[base.StoreID]failureStreak // of failures
 	bestFitsKey uint64                         // ClusterView.bestFitsKey at the last call of dropBackoffs
+	rules       Rules                          // at that call
 	cursors     map[Need]*Shard
 	schedulers  [schedulerCount]schedulerState
 	gather      gatherState
@@ -231,11 +232,11 @@ func (p *Planner) backoff(id base.ShardID, now time.Duration, cfg *Config) *back
 	return w
 }
 
-// dropBackoffs removes back-offs that ended long ago. If the set of stores that may have replicas has changed, it also
+// dropBackoffs removes back-offs that ended long ago. If the rules or the stores that may have replicas have changed, it also
 // removes the back-offs of shards for which no store was found.
 func (p *Planner) dropBackoffs(v *ClusterView) {
-	room := p.bestFitsKey != v.bestFitsKey
-	p.bestFitsKey = v.bestFitsKey
+	room := p.bestFitsKey != v.bestFitsKey || p.rules != v.rules
+	p.bestFitsKey, p.rules = v.bestFitsKey, v.rules
 	if !room && p.rounds%64 != 0 {
 		return
 	}

@@ -58,12 +58,14 @@ type ClusterView struct {
 	scratch  []Placed // for keepsFit
 }
 
-// thresholds are the settings that determine the class of a shard.
+// thresholds are all settings that the class and the checks of a shard depend on. If one changes, all shards are checked again.
 type thresholds struct {
 	splitSize, mergeSize         uint64
 	splitRequests, splitBytes    uint64
 	splitCPU                     uint64
 	mergeRequests, mergeBytesSec uint64
+	mergeAge, mergeColdFor       time.Duration
+	settle, joint                time.Duration
 }
 
 // NewClusterView returns an empty view.
@@ -340,6 +342,7 @@ func (v *ClusterView) setLimits(cfg *Config) {
 		splitSize: cfg.SplitBytes, mergeSize: cfg.MergeBytes,
 		splitRequests: cfg.SplitRequests, splitBytes: cfg.SplitByteRate, splitCPU: cfg.SplitCPUMicros,
 		mergeRequests: cfg.MergeRequests, mergeBytesSec: cfg.MergeByteRate,
+		mergeAge: cfg.MergeAge, mergeColdFor: cfg.MergeColdFor, settle: cfg.Settle, joint: cfg.JointTimeout,
 	}
 	rules := cfg.Rules
 	if sameUniform(rules, v.rules) {
