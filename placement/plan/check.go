@@ -403,7 +403,7 @@ func (v *ClusterView) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trac
 		tr.notef("merge", "the shard is too large or too busy to merge, with %s and %d requests per second",
 			formatBytes(sh.Size), sh.Load.Requests())
 		return false
-	case need&obstacles != 0:
+	case v.servable(sh, need)&obstacles != 0:
 		tr.note("merge", "the shard needs other changes before it can merge")
 		return false
 	case !sh.rule.Merges():
@@ -425,6 +425,22 @@ func (v *ClusterView) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trac
 		}
 	}
 	return true
+}
+
+// servable returns the needs of a shard without those that the cluster lacks the stores for. Such a need may last for ever, as on a
+// single node, so merges do not wait for it.
+func (v *ClusterView) servable(sh *Shard, need Need) Need {
+	if need&(NeedRepair|NeedPlace) == 0 {
+		return need
+	}
+	h, best := v.health(sh), v.bestFit(sh.rule)
+	if len(h.lost) == 0 && (best.Voters > 0 || best.Learners > 0) {
+		need &^= NeedRepair
+	}
+	if len(h.leave) == 0 && sh.rule.Fit(v.placed(sh, nil)).Misplaced <= best.Misplaced {
+		need &^= NeedPlace
+	}
+	return need
 }
 
 func (s *Shard) smallAndCold() bool { return s.class&classSmall != 0 && s.class&classCold != 0 }

@@ -70,3 +70,43 @@ func TestSmallNeighboursMergeOnceTheyFitTogether(t *testing.T) {
 		t.Error("the shards do not merge after one was emptied")
 	}
 }
+
+// unmetRule has a constraint that no store meets.
+type unmetRule struct{ Uniform }
+
+func (u *unmetRule) For(string, string) Rule { return u }
+
+func (u *unmetRule) Fit(placed []Placed) Fit {
+	fit := u.Uniform.Fit(placed)
+	fit.Misplaced = 1
+	return fit
+}
+
+func TestMergesWaitOnlyForChangesThatTheClusterCanMake(t *testing.T) {
+	for name, c := range map[string]struct {
+		cluster idleCluster
+		cfg     Config
+		merges  bool
+	}{
+		"one node":                   {newIdleCluster(1, 1), Config{}, true},
+		"two nodes":                  {newIdleCluster(2, 1, 2), Config{}, true},
+		"five voters on three nodes": {newIdleCluster(3, 1, 2, 3), Config{Voters: 5}, true},
+		"an unmet constraint":        {newIdleCluster(3, 1, 2, 3), Config{Rules: &unmetRule{Uniform{Voters: 3}}}, true},
+		"a repair is possible":       {newIdleCluster(3, 1, 2), Config{Off: PartRepair}, false},
+	} {
+		if got := c.cluster.proposes(OpMerge, c.cfg, time.Hour); got != c.merges {
+			t.Errorf("%s: a merge is proposed: %t", name, got)
+		}
+	}
+}
+
+func TestMergesWaitAgainOnceThereAreEnoughNodes(t *testing.T) {
+	c, cfg := newIdleCluster(2, 1, 2), Config{Off: PartRepair}
+	if !c.proposes(OpMerge, cfg, time.Hour) {
+		t.Fatal("the shards of two nodes do not merge")
+	}
+	c.v.SetMember(Member{ID: 3}, time.Hour)
+	if c.proposes(OpMerge, cfg, time.Hour+time.Second) {
+		t.Error("the shards merge before they have their third replica")
+	}
+}

@@ -194,11 +194,11 @@ func (v *ClusterView) refreshBestFits() {
 	}
 }
 
-// computeBestFit returns the zero Fit if there are too few stores, because no better placement is possible then.
+// computeBestFit leaves out the spread if there are too few stores, because no move can improve it then.
 func (v *ClusterView) computeBestFit(rule Rule) Fit {
 	_, fit := bestPlacement(slices.DeleteFunc(slices.Clone(v.order), func(s *Store) bool { return !s.takesReplicas() }), rule)
 	if fit.Voters > 0 || fit.Learners > 0 {
-		return Fit{}
+		return Fit{Voters: fit.Voters, Learners: fit.Learners, Misplaced: fit.Misplaced}
 	}
 	return fit
 }

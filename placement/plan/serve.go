@@ -447,7 +447,7 @@ func (r *round) betterToRemove(sh *Shard, a *projectedStore, fa Fit, b *projecte
 func (r *round) merge(l *Shard, tr *trace) {
 	right := r.v.rightOf(l)
 	if right == nil || !r.mayServeNeed(right, NeedMerge) || r.boundaries >= r.cfg.Boundaries || l.Leader == 0 || right.Leader == 0 ||
-		right.need&(NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedLeaveJoint) != 0 {
+		r.v.servable(right, right.need)&(NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedLeaveJoint) != 0 {
 		return
 	}
 	if why := r.v.whyNotMerged(r.cfg, l, right); why != "" {
