@@ -112,15 +112,13 @@ func TestCountingAReadAllocatesNothing(t *testing.T) {
 	}
 }
 
-func TestTheSidesOfASplitStartWithTheirPartOfLoadAndSize(t *testing.T) {
+func TestTheSidesOfASplitStartWithTheirPartOfTheLoad(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "m", 1))
 	c.create(desc(8, "m", "", 1))
 	s := c.nodes[1].store
 	left, right := s.replicas.lookup(7), s.replicas.lookup(8)
 	left.load.CountWrites(1000, 0, 0)
-	left.size.Wrote(1<<20, 0, s.engine.FlushEpoch())
-	whole, _ := left.sizeNow(c.clock.Boot())
 	c.clock.pass(10 * time.Second)
 	all := left.store.foldLoad(left, c.clock.Boot()).Writes
 	right.store.inheritLoad(right, left, 0.4)
@@ -129,17 +127,7 @@ func TestTheSidesOfASplitStartWithTheirPartOfLoadAndSize(t *testing.T) {
 		!near(r, 0.4*all, 0.01) {
 		t.Errorf("%f and %f of %f", l, r, all)
 	}
-	size, age := left.sizeNow(c.clock.Boot())
-	if !near(float64(size), 0.6*float64(whole), 0.01) || age != 0 {
-		t.Errorf("%d bytes of %d as of %s ago", size, whole, age)
-	}
-	if size, _ := right.sizeNow(c.clock.Boot()); !near(float64(size), 0.4*float64(whole), 0.01) {
-		t.Errorf("%d bytes of %d on the right", size, whole)
-	}
 	left.store.absorbLoad(left, right)
-	if size, _ := left.sizeNow(c.clock.Boot()); !near(float64(size), float64(whole), 0.01) {
-		t.Errorf("%d bytes of %d after the merge", size, whole)
-	}
 	if l := left.store.foldLoad(left, c.clock.Boot()).Writes; !near(l, all, 0.01) {
 		t.Errorf("%f after the merge", l)
 	}

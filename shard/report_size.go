@@ -27,12 +27,15 @@ import (
 // exact enough.
 const countedKeys = 64 << 10
 
+// fewKeys is the most keys that are counted after a split or merge. It is lower, because one split may make many shards.
+const fewKeys = countedKeys / 8
+
 // shardSize is a replica's estimate of its size, with the state of those who measure and report it.
 type shardSize struct {
 	size.Estimate
 	measuring sync.Mutex
-	later     bool // in Store.changes.later; belongs to the caller of Changed
-	urgent    bool // in Store.changes.urgent; guarded by its lock
+	later     time.Duration // its earliest time in Store.changes.later, or 0; belongs to the caller of Changed
+	urgent    bool          // in Store.changes.urgent; guarded by its lock
 }
 
 func (s *Store) sizeLimit() size.Limit { return size.Limit(s.splitLimits().Bytes) }
@@ -87,6 +90,7 @@ func (r *replica) measure(now time.Duration) {
 	rows, requests := []wire.Span{{Start: d.Start, End: d.End}}, requestSpans(d, r.appliedState().Atomic.Generations)
 	readTables(s.engine, rows, &m.Rows)
 	readTables(s.engine, requests, &m.Requests)
+	r.size.Refine(&m, s.sizeLimit(), func() (uint64, bool) { return s.engine.CountBytes(d.Start, d.End, fewKeys) })
 	if m.WorthCounting(s.sizeLimit()) {
 		countKeys(s.engine, rows, &m.Rows)
 		countKeys(s.engine, requests, &m.Requests)

@@ -324,3 +324,50 @@ func TestAShardOfFewLargeValuesIsCountedAndNotGuessed(t *testing.T) {
 		}
 	})
 }
+
+func TestThePartsOfASplitReportTheirOwnSizes(t *testing.T) {
+	const one = 16 << 10
+	for name, rows := range map[string]int{"in a memtable": 30, "in one block of keys": 100} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newCluster(t, 1, nil)
+				c.create(desc(7, "", "", 1))
+				for i := range 3 * rows {
+					c.putBetweenFlushes(7, fmt.Sprintf("%c%03d", 'a'+i%3, i), incompressible(one, i))
+				}
+				c.mustSplit(7, side(8, "b"))
+				c.mustSplit(8, side(9, "c"))
+				for range 2 {
+					for id := base.ShardID(7); id <= 9; id++ {
+						if got, _ := c.nodes[1].size(id); !near(float64(got), float64(rows*one), 0.02) {
+							t.Errorf("%s has %d bytes, and reports %d", id, rows*one, got)
+						}
+					}
+					c.clock.pass(time.Minute)
+				}
+			})
+		})
+	}
+}
+
+func TestAnEarlierMeasurementReplacesTheScheduledOne(t *testing.T) {
+	c := newCluster(t, 1, nil)
+	c.create(desc(7, "", "", 1))
+	c.put(7, "a", "1")
+	n := c.nodes[1]
+	measuresWithin := func(d time.Duration) float64 {
+		before := n.measures(t)
+		for range d / time.Second {
+			c.clock.pass(time.Second)
+			n.store.Changed()
+		}
+		return n.measures(t) - before
+	}
+	measuresWithin(30 * time.Minute) // the next one is now many minutes away
+	r := n.store.replicas.lookup(7)
+	r.size.Forget()
+	n.store.changes.mark(r)
+	if got := measuresWithin(15 * time.Second); got != 2 {
+		t.Errorf("%g measurements, want one at once and one after 10 s", got)
+	}
+}

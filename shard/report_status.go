@@ -299,8 +299,8 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 	now := s.clock.Boot()
 	n := &s.changes
 	for id, ok := n.later.TakeDue(now); ok; id, ok = n.later.TakeDue(now) {
-		if r := s.replicas.lookup(id); r != nil {
-			r.size.later = false
+		if r := s.replicas.lookup(id); r != nil && r.size.later != 0 && r.size.later <= now {
+			r.size.later = 0
 			n.mark(r)
 		}
 	}
@@ -315,9 +315,9 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 		switch {
 		case r.load.Unfolded() || !sum.isStable():
 			n.mark(r)
-		case sum.SizeBytes > 0 && !r.size.later:
-			r.size.later = true
-			n.later.Add(r.shard, r.size.DueAt())
+		case sum.SizeBytes > 0 && (r.size.later == 0 || r.size.DueAt() < r.size.later):
+			r.size.later = max(r.size.DueAt(), 1)
+			n.later.Add(r.shard, r.size.later)
 		}
 	}
 	slices.Sort(removed)

@@ -9,6 +9,10 @@
 // after the last writes, since compactions follow them. The time between two measurements doubles each time, up to an hour. It also
 // doubles, up to a few minutes, while a shard gets only a trickle of writes. Sizes are those of one disk and never replicated (S4).
 //
+// Both parts are rough for a shard with few keys that a split or merge has just made. Pebble counts whole blocks, and a block of keys
+// stands for about a thousand values in blob files. The bytes in memtables are divided by a guess. Such a shard's rows are therefore
+// counted one by one; see Estimate.Refine.
+//
 // The size includes the request records, whose number has no other bound. It leaves out the records of sessions and of batches.
 // Package apply limits those to a few dozen MiB, and a split would not divide them.
 package size
@@ -65,7 +69,18 @@ type Estimate struct {
 	stale  atomic.Bool   // deletions, or another range: what was measured may be far too much
 	desc   atomic.Pointer[base.Descriptor]
 
-	wait time.Duration // until due; belongs to the running measurement
+	newRange atomic.Bool // a split or merge since the last measurement
+
+	// These fields belong to the running measurement.
+	wait  time.Duration // until due
+	count rowCount
+}
+
+// rowCount is the last exact count of a shard's rows. Both sizes include the bytes that were written since.
+type rowCount struct {
+	fewKeys bool   // the count reached the end of the range
+	exact   uint64 // its result
+	rough   uint64 // what the tables and memtables gave at that time
 }
 
 // Bytes returns the size without a new measurement.
@@ -145,12 +160,14 @@ func (e *Estimate) Forget() {
 func (e *Estimate) TakeFrom(from *Estimate, share float64, epoch engine.FlushEpoch) {
 	e.rows.wrote(uint64(float64(from.rows.unflushed(epoch))*share), epoch)
 	e.requests.wrote(uint64(float64(from.requests.unflushed(epoch))*share), epoch)
+	e.newRange.Store(true)
 }
 
 // Share keeps a share of the bytes in memtables, as the left side of a split does.
 func (e *Estimate) Share(share float64) {
 	e.rows.shareUnflushed(share)
 	e.requests.shareUnflushed(share)
+	e.newRange.Store(true)
 }
 
 // Measurement is filled in by the caller between Begin and Finish.
@@ -189,6 +206,22 @@ func (e *Estimate) Begin(epoch engine.FlushEpoch, limit Limit, replicas int64) M
 		e.wait = ctxutil.Backoff{Most: remeasureLast}.After(e.wait)
 	}
 	return Measurement{Rows: e.rows.begin(epoch), Requests: e.requests.begin(epoch)}
+}
+
+// Refine replaces the reading of the rows by an exact count, if a split or merge has left the shard with few keys. count returns the
+// bytes of the rows, and false if there are too many. Refine calls it again only after a flush or compaction has changed the reading,
+// and not while the shard gets many writes.
+func (e *Estimate) Refine(m *Measurement, limit Limit, count func() (uint64, bool)) {
+	c, rows := &e.count, &m.Rows
+	c.exact, c.rough = c.exact+rows.written, c.rough+rows.written
+	outdated := c.rough != rows.total
+	if e.newRange.Swap(false) || c.fewKeys && outdated && rows.written < limit.unit()/trickleFraction {
+		c.exact, c.fewKeys = count()
+		c.rough = rows.total
+	}
+	if c.fewKeys && c.rough == rows.total {
+		rows.total = c.exact
+	}
 }
 
 // Finish records a measurement of the range of d.

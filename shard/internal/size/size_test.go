@@ -139,3 +139,53 @@ func TestTheScheduleReturnsShardsWhenTheyAreDue(t *testing.T) {
 		t.Errorf("due are %v, want %v", got, want)
 	}
 }
+
+func TestASplitDividesTheBytesInMemtablesAndAMergeAddsThem(t *testing.T) {
+	var left, right Estimate
+	var epoch engine.FlushEpoch
+	left.Wrote(100, 0, epoch)
+	right.TakeFrom(&left, 0.25, epoch)
+	left.Share(0.75)
+	measure(&left, 0, epoch, 1)
+	measure(&right, 0, epoch, 1)
+	if left.Bytes() != 75 || right.Bytes() != 25 {
+		t.Errorf("the sides have %d and %d bytes", left.Bytes(), right.Bytes())
+	}
+	left.TakeFrom(&right, 1, epoch)
+	if measure(&left, 0, epoch, 1); left.Bytes() != 100 {
+		t.Errorf("the merged shard has %d bytes", left.Bytes())
+	}
+}
+
+func TestRowsAreCountedOnlyAfterASplitAndOnlyWhileThatIsCheap(t *testing.T) {
+	var e Estimate
+	for i, step := range []struct {
+		what                  string
+		split, many, counts   bool
+		written, tables, want uint64
+	}{
+		{what: "no split", tables: 3000, want: 3000},
+		{what: "a split", split: true, tables: 3000, counts: true, want: 1200},
+		{what: "no change", tables: 3000, want: 1200},
+		{what: "a write", written: 10, tables: 3000, want: 1210},
+		{what: "a compaction", tables: 200, counts: true, want: 1200},
+		{what: "a compaction and many writes", written: mib, tables: 500, want: mib + 510},
+		{what: "too many keys", many: true, tables: 500, counts: true, want: mib + 510},
+		{what: "a later compaction", tables: 600, want: mib + 610},
+	} {
+		if step.split {
+			e.Share(1)
+		}
+		e.Wrote(step.written, 0, engine.FlushEpoch{})
+		m, counted := e.Begin(engine.FlushEpoch{}, limit, 1), false
+		m.Rows.Found(step.tables)
+		e.Refine(&m, limit, func() (uint64, bool) {
+			counted = true
+			return 1200, !step.many
+		})
+		e.Finish(m, whole, time.Duration(i))
+		if counted != step.counts || e.Bytes() != step.want {
+			t.Errorf("after %s: counted %t, and the size is %d, want %d", step.what, counted, e.Bytes(), step.want)
+		}
+	}
+}
