@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/nodetls"
 	"github.com/shardd/shardd/internal/rpc"
@@ -75,7 +76,7 @@ func (s *poolSizes) pools() []pool {
 		{&s.responses, 24, 24, 1024, "Responses to unary and HTTP reads"},
 		{&s.pages, 16, 8, 4096, "Scan pages of batched streams"},
 		{&s.watches, 10, 10, 320, "Watch responses over 4 KiB"},
-		{&s.snapshotBuffers, 16, 16, 128, "Buffers of Raft snapshots"},
+		{&s.snapshotBuffers, 16, 16, 1024, "Buffers of Raft snapshots"},
 		{&s.keyspaceRequests, 32, 32, 1024, "Keyspaces: requests and responses"},
 		{&s.keyspaceWatches, 12, 12, 1024, "Keyspaces: watch responses over 64 KiB"},
 		{&s.etcdMessages, 6, 6, 512, "etcd port: gRPC requests over 256 KiB"},
@@ -132,6 +133,11 @@ func (u *memoryLimits) serverOptions() []grpc.ServerOption {
 // wantedFiles is the limit of open files below which a node warns. With this limit, the engine can keep the tables of about 10 GiB
 // of data open, and more than a thousand clients can connect.
 const wantedFiles = 4096
+
+// snapshotStreams returns the most Raft snapshots that run at a time in each direction. Each needs memory for two chunks.
+func (u *memoryLimits) snapshotStreams(cpus int) int {
+	return min(defaults.SnapshotStreams(cpus), int(u.snapshots)/(2*u.chunk))
+}
 
 // mostOpenTables is the most files that the engine keeps open. That is enough for a store of several TiB.
 const mostOpenTables = 1 << 16

@@ -67,3 +67,16 @@ func TestLimitsFollowTheMemory(t *testing.T) {
 		t.Errorf("with 24 GiB: %+v", large)
 	}
 }
+
+func TestTheStreamsOfRaftSnapshotsFollowCPUsAndMemory(t *testing.T) {
+	for _, c := range []struct {
+		cpus   int
+		memory int64
+		want   int
+	}{{1, 64 << 20, 2}, {2, 128 << 30, 2}, {32, 256 << 20, 2}, {32, 4 << 30, 4}, {32, 16 << 30, 16}, {256, 1 << 40, 16}} {
+		u := divideMemory(c.memory, 0)
+		if got := u.snapshotStreams(c.cpus); got != c.want {
+			t.Errorf("%+v: got %d", c, got)
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"runtime"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
@@ -103,10 +104,12 @@ func (m *member) wireStore() (err error) {
 	if s.NoAdmission { // without a governor, snapshots still slow down for compactions
 		strained = m.store.Strained
 	}
+	streams := n.memory.snapshotStreams(runtime.GOMAXPROCS(0))
 	m.snapshots, err = snapshotter.New(snapshotter.Config{
 		Engine: n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
 		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes, Received: n.intake.Received,
 		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Governor: n.governor, Strained: strained, Source: m.snapshotSource,
+		MaxSending: streams, MaxReceiving: streams, ReserveBytes: uint64(s.StagingBytes),
 		Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	if err != nil {
@@ -227,7 +230,7 @@ func (m *member) wireJobs() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
-		SnapshotSendBytes: s.SnapshotSendBytes,
+		SnapshotSendBytes: s.SnapshotSendBytes, SnapshotStreams: n.memory.snapshotStreams(runtime.GOMAXPROCS(0)),
 	})
 	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Marks) }
 	m.rules.MetaRoom = func(cfg plan.Config) control.MetaRoom { return m.plan.MetaRoom(m.meta.Desc(), cfg) }

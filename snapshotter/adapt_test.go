@@ -1,10 +1,16 @@
 package snapshotter
 
 import (
+	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/governor"
+	"github.com/shardd/shardd/internal/test/memnet"
+	"github.com/shardd/shardd/internal/test/testutil"
 )
 
 // adaptivePacer is a pacer on a clock that only waiting moves.
@@ -50,6 +56,63 @@ func TestTheRateFollowsUrgencyAndStrain(t *testing.T) {
 	if p.currentLimit() != DefaultBytesPerSecond {
 		t.Errorf("after a pause the rate is still %d", p.currentLimit())
 	}
+}
+
+func TestALargeMachineUsesItsStreamsOnlyWhileItIsNotStrained(t *testing.T) {
+	p := newAdaptivePacer(t)
+	p.streams = 16
+	for _, step := range []struct {
+		what     string
+		priority Priority
+		strained bool
+		mib      uint64
+		slots    int
+	}{
+		{"a decommission", Rebalance, false, 2048, 16},
+		{"a decommission under strain", Rebalance, true, 16, 2},
+		{"a recovery under strain", Recovery, true, 32, 2},
+		{"a recovery", Recovery, false, 2048, 16},
+	} {
+		p.governor.SetBehind(step.strained)
+		if p.expectAfter(step.what, step.priority, step.mib); p.slots() != step.slots {
+			t.Errorf("%s has %d slots, want %d", step.what, p.slots(), step.slots)
+		}
+	}
+}
+
+func TestWaitingSnapshotsBeginWhenTheRateRises(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network := memnet.New(1)
+		p := newPair(t, options{sender: network.NewHost("callers"), receiver: network.NewHost("servers"), config: func(c *Config) {
+			c.MaxSending, c.MaxReceiving = 6, 6
+			c.SendBytesPerSecond, c.ReceiveBytesPerSecond = DefaultBytesPerSecond, DefaultBytesPerSecond
+		}})
+		proceed := make(chan struct{})
+		p.to.target.install = func(context.Context, *engine.SnapshotMeta) error {
+			<-proceed
+			return nil
+		}
+		var dones []<-chan error
+		for i := range 8 {
+			dones = append(dones, p.send(p.testShard(base.ShardID(10+i), 10, 100)))
+		}
+		for _, step := range []struct {
+			sendMiB, receiveMiB uint64
+			sending, receiving  int
+		}{{32, 32, 2, 2}, {1024, 64, 6, 4}, {1024, 1024, 6, 6}} {
+			p.from.service.SetLimits(step.sendMiB<<20, 0)
+			p.to.service.SetLimits(0, step.receiveMiB<<20)
+			time.Sleep(2 * pollInterval)
+			sending, _ := p.from.service.queue.state()
+			if receiving, _, _ := p.to.service.admission.state(); sending != step.sending || receiving != step.receiving {
+				t.Errorf("%+v: %d are sent and %d are received", step, sending, receiving)
+			}
+		}
+		close(proceed)
+		for _, done := range dones {
+			testutil.Must(t, p.await(done))
+		}
+	})
 }
 
 func TestTheRateFollowsStrainedWithoutAGovernor(t *testing.T) {

@@ -21,11 +21,12 @@ var (
 // admission gives out the receiver's slots and staging bytes: recovery first, then who asked first. Only the first in
 // line is looked at, so that a big snapshot is not overtaken for ever by small ones.
 type admission struct {
-	slots, places int
-	bytes         uint64
+	places int
+	bytes  uint64
 
 	mu struct {
 		sync.Mutex
+		slots     int
 		usedSlots int
 		usedBytes uint64
 		waiting   []*ticket
@@ -40,7 +41,17 @@ type ticket struct {
 }
 
 func newAdmission(slots, places int, bytes uint64) *admission {
-	return &admission{slots: slots, places: places, bytes: bytes}
+	a := &admission{places: places, bytes: bytes}
+	a.mu.slots = slots
+	return a
+}
+
+// setSlots changes the number of slots. Snapshots that have one keep it.
+func (a *admission) setSlots(n int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.mu.slots = n
+	a.serveLocked()
 }
 
 // enter waits for a slot and, beside it, bytes of staging, at most for timeout. It fails with errTooMany, errBusy or
@@ -121,7 +132,7 @@ func (a *admission) serveLocked() {
 	for len(a.mu.waiting) > 0 {
 		t := a.mu.waiting[0]
 		fits := t.bytes == 0 || a.mu.usedBytes == 0 || a.mu.usedBytes+t.bytes <= a.bytes
-		if a.mu.usedSlots >= a.slots || !fits {
+		if a.mu.usedSlots >= a.mu.slots || !fits {
 			return
 		}
 		a.mu.waiting = a.mu.waiting[1:]

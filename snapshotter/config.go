@@ -116,8 +116,8 @@ type Config struct {
 	Strained func() bool
 	// Governor sets the adaptive rates, unless there is Strained.
 	Governor *governor.Governor
-	// MaxSending and MaxReceiving are how many streams may run at once in each direction; default DefaultSlots. More
-	// streams share the same limit, so they end later each.
+	// MaxSending and MaxReceiving are how many streams may run at once in each direction; default DefaultSlots. Fewer begin
+	// while the rate is low, and an adaptive rate may rise higher if there are more (see pace.go).
 	MaxSending, MaxReceiving int
 	// MaxWaiting is how many requests may wait for a slot at the receiver; default 64. The others are declined at once.
 	MaxWaiting int

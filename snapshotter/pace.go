@@ -20,15 +20,22 @@ const (
 	adaptAgainAfter = 10 * time.Second
 	// urgentFor is how long after the last bytes of a recovery its rate applies. It bridges the gap between two snapshots.
 	urgentFor = 2 * time.Second
+
+	// slowStream is the part of the rate for which another stream may begin. More streams at a low rate would only end later, and
+	// each pins files and Raft log until it ends.
+	slowStream = DefaultBytesPerSecond / DefaultSlots
+	// fastStream is how far an adaptive rate may rise for each stream that the machine can run.
+	fastStream = 128 << 20
 )
 
 // pacer is a token bucket of bytes that all streams of one direction share. Safe for concurrent use.
 type pacer struct {
-	clock  clock.Clock
-	bucket *rate.Limiter
-	limit  atomic.Uint64 // bytes per second
-	waited func(time.Duration)
-	sleep  func(context.Context, time.Duration) error // replaced by tests
+	clock   clock.Clock
+	bucket  *rate.Limiter
+	streams int           // the most that may run at once
+	limit   atomic.Uint64 // bytes per second
+	waited  func(time.Duration)
+	sleep   func(context.Context, time.Duration) error // replaced by tests
 
 	throttled  atomic.Bool // a stream has waited since the rate last adapted
 	adaptation struct {
@@ -40,7 +47,7 @@ type pacer struct {
 
 // newPacer returns a full bucket of one part. waited hears of every wait.
 func newPacer(c clock.Clock, bytesPerSecond uint64, waited func(time.Duration)) *pacer {
-	p := &pacer{clock: c, waited: waited, sleep: sleep}
+	p := &pacer{clock: c, streams: DefaultSlots, waited: waited, sleep: sleep}
 	p.bucket = rate.NewLimiter(rate.Limit(bytesPerSecond), partBytes)
 	p.limit.Store(bytesPerSecond)
 	return p
@@ -78,9 +85,9 @@ func (p *pacer) adapt(priority Priority) {
 	if a.share == nil || now-a.changed < adaptEvery {
 		return
 	}
-	kind, lowest, highest := governor.Move, uint64(DefaultBytesPerSecond/2), float64(256<<20)
+	kind, lowest, highest := governor.Move, uint64(DefaultBytesPerSecond/2), float64(p.streams)*fastStream
 	if now < a.urgentUntil {
-		kind, lowest, highest = governor.Repair, DefaultBytesPerSecond, 1<<30
+		kind, lowest, highest = governor.Repair, DefaultBytesPerSecond, max(highest, 1<<30)
 	}
 	rate := p.limitLocked(now)
 	if p.throttled.Swap(false) {
@@ -96,6 +103,11 @@ func (p *pacer) currentLimit() uint64 {
 	p.adaptation.Lock()
 	defer p.adaptation.Unlock()
 	return p.limitLocked(p.clock.Boot())
+}
+
+// slots returns how many streams may run at the current rate.
+func (p *pacer) slots() int {
+	return int(min(max(p.currentLimit()/slowStream, DefaultSlots), uint64(p.streams)))
 }
 
 func (p *pacer) limitLocked(now time.Duration) uint64 {

@@ -20,8 +20,7 @@ type jobKey struct {
 // queue decides which job gets a sending slot: the higher priority first, then who asked first. Jobs that the receiver
 // put off keep their place, but do not hold a slot while they wait.
 type queue struct {
-	slots int
-	wake  chan struct{} // of Run; one token
+	wake chan struct{} // of Run; one token
 
 	mu struct {
 		sync.Mutex
@@ -29,6 +28,7 @@ type queue struct {
 		waiting []*job
 		ended   []*job // replaced while they waited; their Done is for Run to call
 		active  map[*job]struct{}
+		slots   int
 		sending int // active jobs that have a slot
 		nextSeq uint64
 		stopped bool
@@ -36,9 +36,17 @@ type queue struct {
 }
 
 func newQueue(slots int) *queue {
-	q := &queue{slots: slots, wake: make(chan struct{}, 1)}
+	q := &queue{wake: make(chan struct{}, 1)}
+	q.mu.slots = slots
 	q.mu.current, q.mu.active = map[jobKey]*job{}, map[*job]struct{}{}
 	return q
+}
+
+// setSlots changes the number of slots. Jobs that have one keep it.
+func (q *queue) setSlots(n int) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.mu.slots = n
 }
 
 // add queues a job. It returns the one that it replaces and false if the queue has stopped.
@@ -84,7 +92,7 @@ func (q *queue) next(now time.Duration) (ready, ended []*job, wait time.Duration
 			return false
 		}
 		if !j.delegates {
-			if q.mu.sending >= q.slots {
+			if q.mu.sending >= q.mu.slots {
 				return false
 			}
 			q.mu.sending++

@@ -65,6 +65,7 @@ func New(cfg Config) (*Service, error) {
 		inbox:         newInbox(),
 		admission:     newAdmission(cfg.MaxReceiving, cfg.MaxWaiting, cfg.ReserveBytes),
 	}
+	s.send.streams, s.receive.streams = cfg.MaxSending, cfg.MaxReceiving
 	if adaptSend {
 		s.send.adaptation.share = cfg.share()
 	}
@@ -153,6 +154,8 @@ const pollInterval = time.Second
 // and returns when to look again.
 func (s *Service) poll() time.Duration {
 	now := s.cfg.Clock.Boot()
+	s.queue.setSlots(s.send.slots())
+	s.admission.setSlots(s.receive.slots())
 	ready, ended, wait := s.queue.next(now)
 	for _, j := range ended {
 		j.finish(j.cause(ErrReplaced))

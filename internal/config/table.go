@@ -364,8 +364,8 @@ func Table(c *Config) []*Setting {
 				Range: atLeast(LeastRate), GoRange: unchecked,
 				Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. `shardctl` can change the limit " +
 					"while the node runs.",
-				Zero: "means that the rate adapts to the node's load: between 32MiB and 1GiB for repair, and between 16MiB and 256MiB " +
-					"for other moves",
+				Zero: "means that the rate adapts to the node's load: from 16MiB up to 64MiB for each CPU, within 256MiB to 2GiB, " +
+					"if there is 512MiB of memory for each CPU. A repair gets at least 32MiB, and may reach 1GiB on any machine",
 				MinusOne: meansZero},
 			{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes",
 				Range: atLeast(LeastRate), GoRange: unchecked,

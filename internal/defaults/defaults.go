@@ -39,6 +39,10 @@ const (
 // PerTwoCPUs is the default number of Raft workers, of apply workers and of concurrent compactions for a process with so many CPUs.
 func PerTwoCPUs(cpus int) int { return max(1, cpus/2) }
 
+// SnapshotStreams is the most Raft snapshots that a process with so many CPUs sends at a time, and the most that it receives. A stream
+// keeps up to one CPU busy at each end. More than 16 would not be faster than the network.
+func SnapshotStreams(cpus int) int { return min(max(2, cpus/2), 16) }
+
 // Splits, merges and repairs.
 const (
 	SplitBytes        = 256 << 20 // until the stores are large

@@ -24,7 +24,7 @@ type Config struct {
 	// costs the meta shard a few writes.
 	Operators int
 	// StoreSnapshots limits the replicas that move to one store at the same time, and those that move away from it (4
-	// each).
+	// each). Growth has a limit for large machines.
 	StoreSnapshots int
 	// StoreTransfers limits the leaderships that move to or from one store at the same time (8).
 	StoreTransfers int
@@ -123,7 +123,7 @@ func (c Config) WithDefaults() Config {
 		c.Rules = &Uniform{Voters: c.Voters, Levels: c.Levels}
 	}
 	setDefault(&c.Operators, defaultOperators)
-	setDefault(&c.StoreSnapshots, 4)
+	setDefault(&c.StoreSnapshots, leastStreams+spareMoves)
 	setDefault(&c.StoreTransfers, 8)
 	setDefault(&c.Boundaries, defaultOperators/2)
 	setDefault(&c.DownAfter, defaults.DownAfter)

@@ -19,8 +19,10 @@ const (
 	// shrinkAfter is how long the stores must be too small for the size before it halves.
 	shrinkAfter = 10 * time.Minute
 
-	// operatorsPerStore matches the Raft snapshots that a node receives at a time.
-	operatorsPerStore = 2
+	// leastStreams is how many Raft snapshots even the smallest node receives at a time.
+	leastStreams = 2
+	// spareMoves is how many moves of a store may be in their other steps while all its streams are busy.
+	spareMoves = 2
 )
 
 // GrownSplitBytes returns the split size that a cluster has reached once its largest store has grown to so many bytes.
@@ -103,12 +105,16 @@ func (g Growth) Sizes() (split, merge uint64) {
 	return g.size, g.size / 4
 }
 
-// Operators returns Config.Operators for a cluster in which nobody has set it.
-func (g Growth) Operators() int { return max(defaultOperators, operatorsPerStore*g.stores) }
+// Limits returns Config.Operators and Config.StoreSnapshots for a cluster in which nobody has set them. streams is how many Raft
+// snapshots a node receives at a time.
+func (g Growth) Limits(streams int) (operators, storeSnapshots int) {
+	streams = max(streams, leastStreams)
+	return max(defaultOperators, streams*g.stores), streams + spareMoves
+}
 
 // Boundaries returns Config.Boundaries for a limit on operators. It grows to at most half of that, which leaves room for repairs.
 func (g Growth) Boundaries(operators int) int {
-	return max(defaultOperators, min(g.Operators(), operators)) / 2
+	return max(defaultOperators, min(leastStreams*g.stores, operators)) / 2
 }
 
 // String says why the split size is what it is.

@@ -82,7 +82,7 @@ func TestASmallCopyMayWaitForALargeOne(t *testing.T) {
 
 func TestSplitsLeaveHalfOfTheOperatorsOfALargeCluster(t *testing.T) {
 	g := Growth{stores: 1000}
-	for operators, want := range map[int]int{g.Operators(): 1000, 100: 50} {
+	for operators, want := range map[int]int{2000: 1000, 16_000: 1000, 100: 50} {
 		if got := g.Boundaries(operators); got != want {
 			t.Errorf("splits and merges get %d of %d operators, want %d", got, operators, want)
 		}

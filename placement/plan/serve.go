@@ -127,8 +127,10 @@ func (r *round) repair(sh *Shard, tr *trace) {
 	}
 	// The leader sends the data. With copysets, two stores lead all shards of a lost store. A longer queue there would not
 	// be faster, but would use up the operators of the whole cluster and run into their deadlines. Other moves do not
-	// count, because the snapshots of repairs go first.
-	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).repairs >= 2*r.cfg.StoreSnapshots {
+	// count, because the snapshots of repairs go first. The limit is little more than one target may receive. A new node thus
+	// gets a large part of the senders' bandwidth, and fewer replicas have to move to it a second time.
+	queue := r.cfg.StoreSnapshots + min(r.cfg.StoreSnapshots, 2*spareMoves)
+	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).repairs >= queue {
 		return
 	}
 	to, t := r.fill(c, floor, tr)

@@ -31,6 +31,9 @@ type NodeSettings struct {
 	MergeBytes          int64
 	Split               shard.SplitLimits
 	SnapshotSendBytes   uint64
+	// SnapshotStreams is how many Raft snapshots this node sends at a time. The driver assumes that of all nodes. A smaller node
+	// queues the rest.
+	SnapshotStreams int
 }
 
 // Policy is an immutable copy of the balance settings and the placement rules of the cluster.
@@ -228,7 +231,10 @@ func (p *Policy) splitTarget(start []byte) (size uint64, group engine.KeyGroup) 
 // limits returns the driver's limits: those set for the cluster, or else those of this node. 0 selects the planner's default.
 func (p *Policy) limits() placement.BalanceLimits {
 	s := p.node
-	own := placement.BalanceLimits{Operators: uint32(p.growth.Operators()), DownAfter: s.DownAfter, MergeAge: s.MergeAge}
+	operators, snapshots := p.growth.Limits(s.SnapshotStreams)
+	own := placement.BalanceLimits{
+		Operators: uint32(operators), NodeSnapshots: uint32(snapshots), DownAfter: s.DownAfter, MergeAge: s.MergeAge,
+	}
 	if s.MergeBytes > 0 {
 		own.MergeBytes = uint64(s.MergeBytes)
 	}
@@ -248,12 +254,13 @@ func (p *Policy) limits() placement.BalanceLimits {
 func (p *Policy) PlanConfig() plan.Config {
 	l := p.limits()
 	own := p.node.Split.WithDefaults()
+	sharing := 2 * uint64(max(l.NodeSnapshots, 4)) // a bound on the moves that share the rate of one sender
 	cfg := plan.Config{
 		Rules: p.forPlan, Operators: int(l.Operators), Boundaries: p.growth.Boundaries(int(l.Operators)), StoreSnapshots: int(l.NodeSnapshots),
 		StoreTransfers: int(l.NodeTransfers), DownAfter: l.DownAfter, SplitBytes: l.SplitBytes,
 		SplitRequests: uint64(l.SplitRequests), SplitByteRate: uint64(neverIfNegative(own.RequestBytes)),
 		SplitCPUMicros: uint64(neverIfNegative(own.CPUMicros)), MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, Off: p.pausedParts(),
-		SnapshotRate: max(cmp.Or(p.node.SnapshotSendBytes, defaults.SnapshotRate)/8, 1<<20),
+		SnapshotRate: max(cmp.Or(p.node.SnapshotSendBytes, defaults.SnapshotRate)/sharing, 1<<20),
 	}
 	cfg = cfg.WithDefaults()
 	cfg.AliveFor = min(cfg.AliveFor, cfg.DownAfter)

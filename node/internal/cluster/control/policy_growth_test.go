@@ -21,3 +21,21 @@ func TestTheLimitOnOperatorsGrowsWithTheClusterUnlessItIsSet(t *testing.T) {
 		}
 	}
 }
+
+func TestTheLimitsOnMovesFollowTheMachineUnlessTheyAreSet(t *testing.T) {
+	v := plan.NewClusterView()
+	for i := range 30 {
+		v.SetMember(plan.Member{ID: base.StoreID(i + 1)}, 0)
+	}
+	for _, c := range []struct {
+		streams, set, operators, snapshots int
+		rate                               uint64
+	}{{2, 0, 64, 4, 4 << 20}, {16, 0, 480, 18, 1 << 20}, {16, 1, 480, 1, 4 << 20}} {
+		p := Policy{node: NodeSettings{SnapshotStreams: c.streams}}
+		p.balance.NodeSnapshots = uint32(c.set)
+		p.growth.Observe(v, 0)
+		if got := p.PlanConfig(); got.Operators != c.operators || got.StoreSnapshots != c.snapshots || got.SnapshotRate != c.rate {
+			t.Errorf("%+v: got %d operators, %d snapshots and a rate of %d", c, got.Operators, got.StoreSnapshots, got.SnapshotRate)
+		}
+	}
+}
