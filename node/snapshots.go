@@ -25,39 +25,55 @@ func (s snapshotSender) Send(r shard.SnapshotRequest) {
 		Shard: r.Shard, From: r.From, To: r.To, ToStore: r.ToStore, Term: r.Term, Index: r.Index, Priority: p,
 		Done: r.Done, Queued: r.Queued,
 	}
-	if len(r.Followers) > 0 && s.m.delegatesSnapshots() {
-		req.Delegate = func(ctx context.Context) base.StoreID { return s.m.nearerFollower(ctx, r.ToStore, r.Followers) }
+	// Three nodes move no replicas.
+	if len(r.Followers) > 0 && (r.Recovery || s.m.hasLocation()) && len(s.m.peers.Others()) >= 3 {
+		req.Delegate = func(ctx context.Context, busy bool) (base.StoreID, bool) { return s.m.chooseSender(ctx, &r, busy) }
 	}
 	s.m.snapshots.Send(req)
 }
 
-// delegatesSnapshots reports whether it is worth looking for a follower that is nearer to a receiver. Three nodes move no replicas.
-func (m *member) delegatesSnapshots() bool {
+func (m *member) hasLocation() bool {
 	labels := m.n.cfg.Labels
-	located := labels["zone"] != "" || labels["region"] != ""
-	return located && len(m.peers.Others()) >= 3
+	return labels["zone"] != "" || labels["region"] != ""
+}
+
+// chooseSender implements snapshotter.Request.Delegate. It prefers a follower that is nearer to the receiver. A repair may also use one
+// that is equally near, because a placement rule may put all leaders of the lost node's shards on one node.
+func (m *member) chooseSender(ctx context.Context, r *shard.SnapshotRequest, busy bool) (follower base.StoreID, nearer bool) {
+	followers := r.Followers
+	if m.hasLocation() {
+		followers, nearer = m.nearestFollowers(ctx, r.ToStore, followers)
+	}
+	if len(followers) > 0 && (nearer || busy && r.Recovery) {
+		follower = followers[uint64(r.Shard)%uint64(len(followers))]
+	}
+	return follower, nearer
 }
 
 // labelsTimeout is how long a Raft snapshot waits for the meta shard, which may itself need that snapshot (L3).
 const labelsTimeout = time.Second
 
-// nearerFollower returns the follower that is nearest to a receiver, or 0 if none is known to be nearer than this node. It reads the
-// node records, because the cached labels often lack a node that has just joined.
-func (m *member) nearerFollower(ctx context.Context, to base.StoreID, followers []base.StoreID) (nearest base.StoreID) {
+// nearestFollowers returns the followers that are nearest to a receiver, unless this node is nearer, and whether they are nearer than
+// this node. It reads the node records, because the cached labels often lack a node that has just joined.
+func (m *member) nearestFollowers(ctx context.Context, to base.StoreID, followers []base.StoreID) (nearest []base.StoreID, nearer bool) {
 	ctx, cancel := context.WithTimeout(ctx, labelsTimeout)
 	defer cancel()
 	receiver, err := m.dir.Node(ctx, to)
 	if err != nil {
-		return 0
+		return nil, false
 	}
 	least := distance(m.n.cfg.Labels, receiver.Labels)
-	for i := 0; i < len(followers) && least > 0; i++ {
-		follower, err := m.dir.Node(ctx, followers[i])
-		if d := distance(follower.Labels, receiver.Labels); err == nil && d < least {
-			nearest, least = followers[i], d
+	for _, id := range followers {
+		follower, err := m.dir.Node(ctx, id)
+		switch d := distance(follower.Labels, receiver.Labels); {
+		case err != nil:
+		case d < least:
+			nearest, nearer, least = []base.StoreID{id}, true, d
+		case d == least:
+			nearest = append(nearest, id)
 		}
 	}
-	return nearest
+	return nearest, nearer
 }
 
 // distance is 0 for two nodes in one zone, 1 for two in one region, and 2 otherwise.

@@ -81,3 +81,17 @@ func testSnapshotShowsItsProgressAndObeysItsLimits(t *testing.T) {
 		t.Errorf("verify: %q", f)
 	}
 }
+
+func TestABusyLeaderSpreadsOnlyRepairsOverItsFollowers(t *testing.T) {
+	m := &member{n: &Node{}}
+	for _, c := range []struct {
+		shard          base.ShardID
+		recovery, busy bool
+		want           base.StoreID
+	}{{2, true, true, 7}, {3, true, true, 8}, {2, true, false, 0}, {2, false, true, 0}} {
+		r := &shard.SnapshotRequest{Shard: c.shard, Recovery: c.recovery, Followers: []base.StoreID{7, 8}}
+		if got, nearer := m.chooseSender(t.Context(), r, c.busy); got != c.want || nearer {
+			t.Errorf("%+v: got %s, nearer %t", c, got, nearer)
+		}
+	}
+}

@@ -15,7 +15,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Delegation. A leader may have a follower that is nearer to the receiver send a snapshot, as CockroachDB does.
+// Delegation. A leader may have a follower that is nearer to the receiver send a snapshot, as CockroachDB does. A leader
+// without a free slot may also ask any follower that has one.
 //
 //	Ask        the leader names its term and the index above which it keeps its log
 //	Send       the follower applies that index, and queues a job like one of its own, but in the leader's name
@@ -37,6 +38,9 @@ const (
 	delegateSilence = sourceWait + 2*time.Second
 )
 
+// errFollowerBusy takes a snapshot back from a follower that was asked only because the leader is busy.
+var errFollowerBusy = errors.New("the follower has no free slot either")
+
 // Source is a follower's replica that sends a snapshot; shard.SnapshotSource is one.
 type Source interface {
 	// Check returns nil if a view of the replica that was opened before the call may be sent.
@@ -47,9 +51,9 @@ type Source interface {
 
 // delegateJob is the leader's side.
 func (s *Service) delegateJob(j *job) {
-	if follower := j.req.Delegate(j.ctx); follower != 0 {
+	if follower, nearer := j.req.Delegate(j.ctx, s.queue.busy()); follower != 0 {
 		j.meter.setDelegate(follower)
-		err := s.askFollower(j, follower)
+		err := s.askFollower(j, follower, nearer)
 		// A receiver that asks for time would ask the leader too. One that refuses this state may still take the leader's.
 		d, declined := errors.AsType[*DeclinedError](err)
 		if err == nil || (declined && d.Wait > 0) {
@@ -57,7 +61,7 @@ func (s *Service) delegateJob(j *job) {
 			j.finish(err)
 			return
 		}
-		if j.ctx.Err() == nil {
+		if j.ctx.Err() == nil && !errors.Is(err, errFollowerBusy) {
 			s.metrics.takenBack.Inc()
 			s.log.Info("a follower could not send a Raft snapshot, so the leader sends it", "shard", j.req.Shard.String(),
 				"follower", follower.String(), "to", j.req.ToStore.String(), "error", err)
@@ -72,7 +76,7 @@ func (s *Service) delegateJob(j *job) {
 }
 
 // askFollower returns the outcome of a follower's snapshot.
-func (s *Service) askFollower(j *job, follower base.StoreID) error {
+func (s *Service) askFollower(j *job, follower base.StoreID, nearer bool) error {
 	cc, err := s.cfg.Dial(follower)
 	if err != nil {
 		return err
@@ -102,7 +106,11 @@ func (s *Service) askFollower(j *job, follower base.StoreID) error {
 		silence.Reset(delegateSilence)
 		advances := j.mirror(resp)
 		now := s.cfg.Clock.Boot()
-		if Phase(resp.Phase) == Waiting && resp.Declined == nil && j.meter.spent()[Waiting] > maxQueuedFor {
+		queued := Phase(resp.Phase) == Waiting && resp.Declined == nil
+		if queued && !nearer {
+			return errFollowerBusy
+		}
+		if queued && j.meter.spent()[Waiting] > maxQueuedFor {
 			return fmt.Errorf("%w: no slot for %s", ErrTimeout, maxQueuedFor)
 		}
 		if advances {

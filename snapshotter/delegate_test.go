@@ -77,7 +77,8 @@ func TestAFollowerSendsOnlyWhatItsLeaderCanContinue(t *testing.T) {
 				var logReleased atomic.Bool
 				p.startLeader(network.NewHost("leader")).Send(Request{
 					Shard: 7, From: 3, To: c.to, ToStore: sink, Term: c.term, Index: c.index, Done: func(err error) { done <- err },
-					Queued: func(bool) { logReleased.Store(true) }, Delegate: func(context.Context) base.StoreID { return source },
+					Queued:   func(bool) { logReleased.Store(true) },
+					Delegate: func(context.Context, bool) (base.StoreID, bool) { return source, true },
 				})
 				err := p.await(done)
 				switch {
@@ -89,6 +90,42 @@ func TestAFollowerSendsOnlyWhatItsLeaderCanContinue(t *testing.T) {
 					p.same(d, contents(t, p.from.engine, d), 100)
 				}
 			})
+		})
+	}
+}
+
+func TestASnapshotWaitsAtABusyFollowerOnlyIfThatIsNearer(t *testing.T) {
+	for _, nearer := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			network := memnet.New(1)
+			p := newPair(t, options{sender: network.NewHost("callers"), receiver: network.NewHost("servers"), config: func(cfg *Config) {
+				cfg.MaxSending = 1
+				cfg.Source = func(context.Context, base.ShardID, uint64, uint64) (Source, error) { return checkedSource{}, nil }
+			}})
+			p.to.target.install = func(context.Context, *engine.SnapshotMeta) error {
+				time.Sleep(5 * time.Second)
+				return nil
+			}
+			p.testShard(8, 10, 100)
+			first := p.send(p.testShard(7, 10, 100))
+			time.Sleep(time.Second)
+			if !p.from.service.queue.busy() {
+				t.Error("the follower has a free slot")
+			}
+			done := make(chan error, 1)
+			p.startLeader(network.NewHost("leader")).Send(Request{
+				Shard: 8, From: 3, To: 2, ToStore: sink, Term: engine.InitialTerm, Index: 100, Done: func(err error) { done <- err },
+				Delegate: func(_ context.Context, busy bool) (base.StoreID, bool) {
+					if busy {
+						t.Error("the leader has no free slot")
+					}
+					return source, nearer
+				},
+			})
+			if err := p.await(done); nearer && err != nil || !nearer && !errors.Is(err, engine.ErrNoReplica) {
+				t.Errorf("nearer %t: got %v", nearer, err)
+			}
+			testutil.Must(t, p.await(first))
 		})
 	}
 }

@@ -155,3 +155,10 @@ func (q *queue) state() (active, waiting int) {
 	defer q.mu.Unlock()
 	return q.mu.sending, len(q.mu.waiting)
 }
+
+// busy reports whether another job would have to wait for a slot.
+func (q *queue) busy() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.mu.sending >= q.mu.slots
+}

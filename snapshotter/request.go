@@ -51,8 +51,9 @@ type Request struct {
 	// is read. The leader need not keep its log for the snapshot in between. It must not block.
 	Queued func(bool)
 	// Delegate may be nil. It returns the store of a follower that should send the snapshot, or 0 for this store. It is called once,
-	// on a goroutine of the service, and may block. If the follower fails, this store sends the snapshot.
-	Delegate func(context.Context) base.StoreID
+	// on a goroutine of the service, and may block. busy says that this store has no free slot. The snapshot waits for a slot at the
+	// follower only if that is nearer to the receiver. If the follower fails, this store sends the snapshot.
+	Delegate func(ctx context.Context, busy bool) (follower base.StoreID, nearer bool)
 }
 
 var (
