@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/testutil"
+	"github.com/shardd/shardd/placement"
 )
 
 // verified compares the replicas of a shard from p.
@@ -60,7 +61,7 @@ func testVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
 	}
 	fill(sick, 7_000_000, 1)
 	var done, total uint64
-	findings, err := ps[1].member().shards.Verify(testContext(t), 2, 0, func(d, tot uint64) { done, total = d, tot })
+	findings, err := ps[1].member().shards.Verify(testContext(t), 2, 0, func(p placement.VerifyProgress) { done, total = p.Done, p.Total })
 	if err != nil || len(findings) != 1 {
 		t.Fatalf("with one row more on %s: %v %q", sick.name, err, findings)
 	}
@@ -110,9 +111,12 @@ func testVerifyReadsNoFasterThanAsked(t *testing.T) {
 	}
 	m := ps[0].member()
 	var seen []uint64 // bytes that were read at different polls
-	_, err := m.shards.Verify(testContext(t), 2, 1<<20, func(done, _ uint64) {
-		if done > 0 && (len(seen) == 0 || seen[len(seen)-1] != done) {
-			seen = append(seen, done)
+	_, err := m.shards.Verify(testContext(t), 2, 1<<20, func(p placement.VerifyProgress) {
+		if p.Done > 0 && p.Waiting {
+			t.Errorf("a replica that reads counts as waiting: %+v", p)
+		}
+		if p.Done > 0 && (len(seen) == 0 || seen[len(seen)-1] != p.Done) {
+			seen = append(seen, p.Done)
 		}
 	})
 	if err != nil || len(seen) < 2 {
@@ -133,6 +137,25 @@ func TestVerifyKeepsItsRate(t *testing.T) {
 		p.verified(2, 1<<20)
 		if took := time.Since(began); took < 2*time.Second || took > 2500*time.Millisecond {
 			t.Errorf("2 MiB at 1 MiB/s took %s", took)
+		}
+	})
+}
+
+func TestVerifyReportsThatANodeIsBusyWithAnotherComparison(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSettled(t, 1, 1)[0]
+		b := p.n.eng.NewBatch()
+		defer b.Close()
+		b.Put(base.UserKey([]byte("k")), engine.ValueHeader{Version: 1}, make([]byte, 512<<10))
+		testutil.Must(t, p.n.eng.Commit(b, false))
+		_, _, err := p.member().store.Verify(testContext(t), 2, 1<<20)
+		testutil.Must(t, err)
+		var waiting []bool
+		_, err = p.member().shards.Verify(testContext(t), 2, 1<<20, func(p placement.VerifyProgress) {
+			waiting = append(waiting, p.Waiting)
+		})
+		if err != nil || len(waiting) < 8 || !waiting[4] || waiting[len(waiting)-2] {
+			t.Errorf("the polls have found the replica waiting: %v; %v", waiting, err)
 		}
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/keyspace/rows"
@@ -215,7 +216,10 @@ func (m *member) wireShardOps() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.shards = &shardops.Client{
 		Peers: m.peers, Routes: m.routes, Local: shardops.NewServer(m.self, m.store, n.eng, snapshotProgress(m.snapshots)),
-		Checksums: shardops.NewChecksums(m.self, m.store, m.clock, n.metrics.verified),
+		Checksums: shardops.NewChecksums(shardops.ChecksumsConfig{
+			Self: m.self, Store: m.store, Workers: defaults.PerTwoCPUs(runtime.GOMAXPROCS(0)), Governor: n.governor, Clock: m.clock,
+			Bytes: n.metrics.verified,
+		}),
 	}
 	m.merges = &shardops.Merger{Shards: m.shards, Store: m.store, Dir: m.dir, Background: &m.background, Tick: s.Tick, Logger: m.log}
 	m.orphans = &shardops.Orphans{

@@ -109,7 +109,7 @@ type JobSpec struct {
 	Learner bool
 	// Replicas: drain moves replicas as well as leaderships.
 	Replicas bool
-	// Rate limits what each replica reads during a verify, in bytes per second. 0 means the default.
+	// Rate limits what each node reads during a verify, in bytes per second. 0 means no fixed limit.
 	Rate uint64
 	// Keys are the routing keys of a split in ascending order. Without them the leader chooses the keys, for Parts parts
 	// that are equal in size or load (By). If Parts is 0 there are 2 parts, or as many as the driver's target size

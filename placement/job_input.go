@@ -176,6 +176,14 @@ func (w *JobInput) stall() time.Duration {
 	return w.Limits.Stall + time.Duration(bytes/w.Limits.StallRate)*time.Second
 }
 
+// VerifyProgress is the state of the comparison of one shard.
+type VerifyProgress struct {
+	// Done and Total are bytes, summed over all replicas.
+	Done, Total uint64
+	// Waiting says that a replica has not begun to read yet, for example because all workers of its node are busy.
+	Waiting bool
+}
+
 // ShardStatus is a shard as its leader sees it at one moment. A job decides its next step from this, and never from a
 // memory of what it has done.
 type ShardStatus struct {

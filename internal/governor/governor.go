@@ -58,6 +58,7 @@ const (
 	Scan
 	LowWrite
 	Move   // a Raft snapshot for a shard that has all its replicas
+	Verify // a comparison of replicas
 	Backup // or a restore
 	Reclaim
 	Repair // any other Raft snapshot
@@ -78,6 +79,7 @@ var kinds = [numKinds]struct {
 	Scan:     {"scan", 1. / 32, Disk},
 	LowWrite: {"low-priority-write", 1. / 32, Leaders},
 	Move:     {"move", 1. / 32, Compactions},
+	Verify:   {"verify", 1. / 16, Leaders},
 	Backup:   {"backup", 1. / 16, Leaders},
 	Reclaim:  {"reclaim", 1. / 16, Disk},
 	Repair:   {"repair", 1. / 8, Compactions},

@@ -74,7 +74,7 @@ func (g *Governor) Stuck() (jobs []string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	now := g.clock.Boot()
-	for _, k := range []Kind{Move, Backup, Reclaim, Repair} { // the others have a deadline, or a caller who sees them wait
+	for _, k := range []Kind{Move, Verify, Backup, Reclaim, Repair} { // the others have a deadline, or a caller who sees them wait
 		w := &g.mu.work[k]
 		if share := w.run.lastShare; now < w.askedUntil+period && share > 0 && share < 2*kinds[k].floor {
 			jobs = append(jobs, fmt.Sprintf("%s has lost %s to %s, and runs at %.0f %% of its speed",

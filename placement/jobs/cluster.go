@@ -51,7 +51,7 @@ type Cluster interface {
 	// Disk says whether a node has anything of a shard.
 	Disk(ctx context.Context, at base.StoreID, id base.ShardID) placement.DiskState
 	// Verify compares the replicas of a shard and returns their differences. An error means that not all replicas were compared.
-	Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) ([]string, error)
+	Verify(ctx context.Context, id base.ShardID, rate uint64, report func(placement.VerifyProgress)) ([]string, error)
 	// Nodes returns what is known of all registered nodes.
 	Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error)
 	// Find returns the descriptor of the shard that holds a routing key, as the index has it.

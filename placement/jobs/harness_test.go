@@ -90,7 +90,7 @@ type fakeCluster struct {
 		changes []string
 		next    base.ShardID // the last id of a split
 		lost    error        // what splits that are done are answered with
-		verify  func(ctx context.Context, id base.ShardID, report func(done, total uint64)) ([]string, error)
+		verify  func(ctx context.Context, id base.ShardID, report func(placement.VerifyProgress)) ([]string, error)
 	}
 }
 
@@ -204,7 +204,7 @@ func (c *fakeCluster) Disk(_ context.Context, at base.StoreID, id base.ShardID) 
 	return placement.DiskGone
 }
 
-func (c *fakeCluster) Verify(ctx context.Context, id base.ShardID, _ uint64, report func(done, total uint64)) (
+func (c *fakeCluster) Verify(ctx context.Context, id base.ShardID, _ uint64, report func(placement.VerifyProgress)) (
 	[]string, error) {
 	c.mu.Lock()
 	f := c.mu.verify

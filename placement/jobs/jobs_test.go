@@ -275,8 +275,8 @@ func TestAVerifyComparesAllShardsAndListsDifferences(t *testing.T) {
 	b := newBench(t)
 	var mu sync.Mutex
 	var asked []base.ShardID
-	b.fakeCluster.mu.verify = func(_ context.Context, id base.ShardID, report func(done, total uint64)) ([]string, error) {
-		report(1, 2)
+	b.fakeCluster.mu.verify = func(_ context.Context, id base.ShardID, report func(placement.VerifyProgress)) ([]string, error) {
+		report(placement.VerifyProgress{Done: 1, Total: 2})
 		mu.Lock()
 		defer mu.Unlock()
 		asked = append(asked, id)
@@ -307,7 +307,7 @@ func TestAVerifyComparesAllShardsAndListsDifferences(t *testing.T) {
 func TestACancelEndsAVerifyInTheMiddleOfAShard(t *testing.T) {
 	b := newBench(t)
 	begun := make(chan struct{}, 10)
-	b.fakeCluster.mu.verify = func(ctx context.Context, _ base.ShardID, _ func(done, total uint64)) ([]string, error) {
+	b.fakeCluster.mu.verify = func(ctx context.Context, _ base.ShardID, _ func(placement.VerifyProgress)) ([]string, error) {
 		begun <- struct{}{}
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -326,9 +326,9 @@ func TestACancelEndsAVerifyInTheMiddleOfAShard(t *testing.T) {
 // holdVerify makes verifications report 7 of 9 and stand still until the channel is closed.
 func (b *bench) holdVerify() (release chan struct{}) {
 	release = make(chan struct{})
-	b.fakeCluster.mu.verify = func(ctx context.Context, _ base.ShardID, report func(done, total uint64)) (
+	b.fakeCluster.mu.verify = func(ctx context.Context, _ base.ShardID, report func(placement.VerifyProgress)) (
 		[]string, error) {
-		report(7, 9)
+		report(placement.VerifyProgress{Done: 7, Total: 9})
 		select {
 		case <-release:
 		case <-ctx.Done():

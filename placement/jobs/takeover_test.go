@@ -39,7 +39,7 @@ func TestADeposedLeaderCannotTakeAJobBack(t *testing.T) {
 func TestANewLeaderKeepsWhatTheOldLeaderHasSavedLast(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBench(t)
-		b.fakeCluster.mu.verify = func(context.Context, base.ShardID, func(done, total uint64)) ([]string, error) { return nil, nil }
+		b.fakeCluster.mu.verify = func(context.Context, base.ShardID, func(placement.VerifyProgress)) ([]string, error) { return nil, nil }
 		r := b.stoppedRunner(5)
 		read := b.start(r, placement.JobSpec{Kind: placement.JobVerify})
 		late := read.Clone()
@@ -81,7 +81,7 @@ func TestANewLeaderRemembersWhichShardsWereNotCompared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBench(t)
 		proceed := make(chan struct{})
-		b.fakeCluster.mu.verify = func(ctx context.Context, id base.ShardID, _ func(done, total uint64)) ([]string, error) {
+		b.fakeCluster.mu.verify = func(ctx context.Context, id base.ShardID, _ func(placement.VerifyProgress)) ([]string, error) {
 			if id == 2 {
 				return nil, errors.New("n3 is down")
 			}

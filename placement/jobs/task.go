@@ -74,7 +74,7 @@ func (t *task) run(ctx context.Context) {
 	case placement.JobScatter:
 		step = (&scatterTask{drainTask: newDrainTask(t), tried: map[base.ShardID]time.Duration{}, moved: map[base.ShardID]bool{}}).step
 	case placement.JobVerify:
-		v := &verifyTask{task: t}
+		v := &verifyTask{task: t, changed: make(chan struct{}, 1)}
 		defer v.stop()
 		step = v.step
 	}

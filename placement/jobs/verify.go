@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -14,40 +16,60 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-// verifyTask compares the shards in the order of their keys, several small ones at a time. The record contains the key up
-// to which all are done, and a new runner continues there.
+// verifyTask compares many shards at a time, so that all nodes work. The record contains the key up to which all shards are done, and a
+// new runner continues there.
+//
+// The job does not know how many workers a node has. It relies on backpressure instead: it begins comparisons on a node until one of
+// them has to wait there. A waiting comparison pins files, so only one large shard may wait at a node, or a few small ones.
+//
+// Neighbouring shards are often on the same nodes, because a split moves nothing. The job therefore reads far ahead in the index, and
+// groups the shards by their nodes.
 //
 // The findings of the job are differences and nothing else, because they tell an operator to replace a replica. The shards that
 // could not be compared fully are recorded in a second step. They make the job fail, unless it has found differences.
 type verifyTask struct {
 	*task
-	queue   []*base.Descriptor
-	from    []byte        // where the next part of the queue begins
-	window  []*verifying  // in key order, from the first that is not done
-	changed chan struct{} // capacity 1: one of them is done, or knows its size
-	all     bool          // no shard is left to begin with
+	from []byte // where the next page of the index begins
+	all  bool   // the index has been read to its end
+
+	window      []*verifying // in key order, from the first that is not done
+	windowBytes int
+	groups      []*verifyGroup // the shards of the window that have not begun
+	running     []*verifying
+	goroutines  sync.WaitGroup
+	ahead       uint64 // the shards of the window that are done
+
+	changed chan struct{} // capacity 1: a comparison is done, knows its size, or no longer waits
 	small   int           // how many shards in a row were small, up to the last one that is done
 }
 
 const (
-	// verifyAtOnce bounds the shards that are compared at the same time: fewer than the checksums that may wait on a node.
-	verifyAtOnce = 8
-	// verifyWindow bounds how many shards may be done before an earlier one is.
-	verifyWindow = 64
-	// verifySmall bounds the bytes of all replicas that are being compared when another shard may begin. Each comparison
-	// pins files on its nodes until its turn comes there.
-	verifySmall = 128 << 20
+	// verifyWaiting bounds the small shards that wait at one node. That is fewer than the checksums that a node queues.
+	verifyWaiting = 8
+	// verifySmall is the most bytes that all replicas of a small shard have together.
+	verifySmall = 16 << 20
+	// verifyWindowBytes bounds the memory for reading ahead. It holds about 30,000 shards with short keys.
+	verifyWindowBytes = 16 << 20
 )
 
-// verifying is the running comparison of one shard. It has a goroutine of its own.
-type verifying struct {
-	desc        *base.Descriptor
-	cancel      context.CancelFunc
-	sized       atomic.Bool   // total is known
-	done, total atomic.Uint64 // bytes
-	result      chan verified // capacity 1, closed behind it
-	got         *verified
+// verifyGroup has shards that are on the same nodes, in key order.
+type verifyGroup struct {
+	key    string // the nodes as text
+	nodes  []base.StoreID
+	shards []*verifying
 }
+
+// verifying is the comparison of one shard. While it runs, it has a goroutine of its own.
+type verifying struct {
+	desc     *base.Descriptor
+	cancel   context.CancelFunc
+	progress atomic.Pointer[placement.VerifyProgress] // nil before the first report
+	got      atomic.Pointer[verified]                 // nil before the end
+	done     bool                                     // collect has seen the end
+}
+
+// memory returns about how many bytes the comparison takes in the window.
+func (c *verifying) memory() int { return 512 + len(c.desc.Start) + len(c.desc.End) }
 
 type verified struct {
 	findings []string
@@ -66,6 +88,7 @@ const (
 func (v *verifyTask) step(ctx context.Context) {
 	if v.job.State == placement.JobCancelling {
 		v.stop()
+		v.keepFindings()
 		v.showProgress(placement.StepSkipped, "")
 		v.finish(placement.JobCancelled, "")
 		return
@@ -136,103 +159,119 @@ func (v *verifyTask) noteIncomplete(id base.ShardID, why error) {
 
 // collect takes the results in and moves the record over the shards that are done.
 func (v *verifyTask) collect() {
-	for _, c := range v.window {
-		if c.got == nil {
-			select {
-			case r := <-c.result:
-				c.got = &r
-				c.cancel()
-			default:
-			}
+	v.running = slices.DeleteFunc(v.running, func(c *verifying) bool {
+		got := c.got.Load()
+		if got == nil {
+			return false
 		}
-	}
-	for len(v.window) > 0 && v.window[0].got != nil {
-		c := v.window[0]
-		v.window = v.window[1:]
-		for _, f := range c.got.findings {
-			v.job.AddFinding(f)
-		}
-		if c.got.err != nil {
-			v.noteIncomplete(c.desc.Shard, c.got.err)
-		}
+		c.cancel()
+		c.done = true
+		v.ahead++
 		v.small++
-		if c.got.err != nil || c.total.Load() > verifySmall/verifyAtOnce {
+		if p := c.progress.Load(); got.err != nil || p != nil && p.Total > verifySmall {
 			v.small = 0
 		}
+		return true
+	})
+	for len(v.window) > 0 && v.window[0].done {
+		c := v.window[0]
+		v.window[0], v.window = nil, v.window[1:]
+		v.windowBytes -= c.memory()
+		got := c.got.Load()
+		for _, f := range got.findings {
+			v.job.AddFinding(f)
+		}
+		if got.err != nil {
+			v.noteIncomplete(c.desc.Shard, got.err)
+		}
+		v.ahead--
 		v.job.Done++
 		v.job.Cursor = c.desc.End
-		v.touch(len(c.got.findings) > 0 || c.got.err != nil)
+		v.touch(len(got.findings) > 0 || got.err != nil)
 	}
 }
 
 // stop ends the comparisons that run and waits for them.
 func (v *verifyTask) stop() {
-	for _, c := range v.window {
+	for _, c := range v.running {
 		c.cancel()
 	}
-	for _, c := range v.window {
-		<-c.result
-	}
-	v.window = nil
+	v.goroutines.Wait()
+	v.running = nil
 }
 
-// begin starts the next shards, as many as there is room for. It reports whether all are done, or why it cannot say.
+// keepFindings records the differences that were found ahead of the cursor. Only a job that ends early needs that.
+func (v *verifyTask) keepFindings() {
+	for _, c := range v.window {
+		if got := c.got.Load(); got != nil {
+			for _, f := range got.findings {
+				v.job.AddFinding(f)
+			}
+		}
+	}
+}
+
+// begin starts the shards whose nodes can take more. It reports whether all are done, or why it cannot say.
 func (v *verifyTask) begin(ctx context.Context) (ended bool, trouble string) {
-	for !v.all && v.mayBegin() {
-		desc, err := v.pick(ctx)
-		switch {
-		case err != nil:
-			return false, "waiting for the shard index: " + err.Error()
-		case desc == nil:
-			v.all = true
-		default:
-			v.compare(ctx, desc)
+	for trouble == "" && !v.all && v.windowBytes < verifyWindowBytes {
+		if err := v.readAhead(ctx); err != nil {
+			trouble = "waiting for the shard index: " + err.Error()
 		}
 	}
-	return v.all && len(v.window) == 0, ""
+	waiting := make(map[base.StoreID]int)
+	count := func(c *verifying) {
+		if n := v.backlog(c); n > 0 {
+			for _, r := range c.desc.Replicas {
+				waiting[r.Store] += n
+			}
+		}
+	}
+	for _, c := range v.running {
+		count(c)
+	}
+	isFull := func(id base.StoreID) bool { return waiting[id] >= verifyWaiting }
+	v.groups = slices.DeleteFunc(v.groups, func(g *verifyGroup) bool {
+		for len(g.shards) > 0 && !slices.ContainsFunc(g.nodes, isFull) {
+			v.compare(ctx, g.shards[0])
+			count(g.shards[0])
+			g.shards[0], g.shards = nil, g.shards[1:]
+		}
+		return len(g.shards) == 0
+	})
+	return v.all && len(v.window) == 0, trouble
 }
 
-// mayBegin reports whether the comparison of another shard may begin.
-func (v *verifyTask) mayBegin() bool {
-	running, size := 0, uint64(0)
-	for _, c := range v.window {
-		if c.got != nil {
-			continue
-		}
-		// To learn a size takes a round of consensus. After many small shards, the next ones are taken to be small too.
-		if !c.sized.Load() && v.small < verifyAtOnce {
-			return false
-		}
-		running++
-		size += c.total.Load()
+// backlog returns how much of verifyWaiting a running comparison takes at each of its nodes.
+func (v *verifyTask) backlog(c *verifying) int {
+	p := c.progress.Load()
+	switch {
+	case p == nil && v.small >= verifyWaiting:
+		return 1 // to learn a size takes a round of consensus, so after many small shards the next ones count as small too
+	case p == nil, p.Waiting && p.Total > verifySmall:
+		return verifyWaiting
+	case p.Waiting:
+		return 1
 	}
-	return running < verifyAtOnce && size <= verifySmall && len(v.window) < verifyWindow
+	return 0
 }
 
-func (v *verifyTask) compare(ctx context.Context, desc *base.Descriptor) {
-	ctx, cancel := context.WithCancel(ctx)
-	c := &verifying{desc: desc, cancel: cancel, result: make(chan verified, 1)}
-	if v.changed == nil {
-		v.changed = make(chan struct{}, 1)
-	}
-	changed, rate := v.changed, v.job.Spec.Rate
-	v.window = append(v.window, c)
-	go func() {
-		findings, err := v.r.verifyKeys(ctx, desc, rate, func(done, total uint64) {
-			c.done.Store(done)
-			c.total.Store(total)
-			if !c.sized.Swap(true) {
-				ctxutil.Poke(changed)
+func (v *verifyTask) compare(ctx context.Context, c *verifying) {
+	ctx, c.cancel = context.WithCancel(ctx)
+	rate := v.job.Spec.Rate
+	v.running = append(v.running, c)
+	v.goroutines.Go(func() {
+		findings, err := v.r.verifyKeys(ctx, c.desc, rate, func(p placement.VerifyProgress) {
+			if old := c.progress.Swap(&p); old == nil || old.Waiting != p.Waiting {
+				ctxutil.Poke(v.changed)
 			}
 		})
-		c.result <- verified{findings, err}
-		close(c.result)
-		ctxutil.Poke(changed)
-	}()
+		c.got.Store(&verified{findings, err})
+		ctxutil.Poke(v.changed)
+	})
 }
 
 // verifyKeys compares all keys of a descriptor, also those that a split or a merge has since given to other shards.
-func (r *Runner) verifyKeys(ctx context.Context, keys *base.Descriptor, rate uint64, report func(done, total uint64)) (
+func (r *Runner) verifyKeys(ctx context.Context, keys *base.Descriptor, rate uint64, report func(placement.VerifyProgress)) (
 	findings []string, _ error) {
 	for id, from := keys.Shard, keys.Start; ; {
 		found, err := r.cluster.Verify(ctx, id, rate, report)
@@ -271,60 +310,72 @@ func (r *Runner) successor(ctx context.Context, old base.ShardID, key []byte) (b
 	}
 }
 
-// pick returns the next shard, nil if there is none left.
-func (v *verifyTask) pick(ctx context.Context) (*base.Descriptor, error) {
+// readAhead adds the next shards to the window.
+func (v *verifyTask) readAhead(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
 	if v.job.Spec.Shard != 0 {
 		v.job.Total = 1
-		if v.job.Done > 0 || len(v.window) > 0 {
-			return nil, nil
+		if v.job.Done == 0 {
+			now, err := v.r.cluster.Shard(ctx, v.job.Spec.Shard)
+			if err != nil {
+				return err
+			}
+			v.add([]placement.Shard{{Desc: now.Desc}})
 		}
-		now, err := v.r.cluster.Shard(ctx, v.job.Spec.Shard)
-		if err != nil {
-			return nil, err
-		}
-		return now.Desc, nil
+		v.all = true
+		return nil
 	}
 	if v.job.Total == 0 {
 		epochs, err := v.r.dir.Epochs(ctx)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		v.job.Total = uint64(len(epochs))
 	}
-	if len(v.queue) == 0 {
-		// The meta shard lies above the user shards: first all of them, then it.
-		if len(v.from) == 0 {
-			v.from = v.job.Cursor
-		}
-		if len(v.from) == 0 {
-			v.from = base.UserStart()
-		}
-		shards, err := v.r.dir.Lookup(ctx, v.from, indexPage, false)
-		if err != nil {
-			return nil, err
-		}
-		for _, s := range shards {
-			v.queue = append(v.queue, s.Desc)
-		}
+	if len(v.from) == 0 {
+		v.from = v.job.Cursor
 	}
-	if len(v.queue) == 0 {
-		return nil, nil
+	if len(v.from) == 0 {
+		v.from = base.UserStart() // the meta shard lies above the user shards
 	}
-	d := v.queue[0]
-	v.queue, v.from = v.queue[1:], d.End
-	return d, nil
+	page, err := v.r.dir.Lookup(ctx, v.from, indexPage, false)
+	if err != nil {
+		return err
+	}
+	v.add(page)
+	v.all = len(page) == 0
+	return nil
+}
+
+// add appends shards to the window, and to the groups of their nodes.
+func (v *verifyTask) add(page []placement.Shard) {
+	byNodes := make(map[string]*verifyGroup, len(v.groups))
+	for _, g := range v.groups {
+		byNodes[g.key] = g
+	}
+	for _, s := range page {
+		c, nodes := &verifying{desc: s.Desc}, base.StoresOf(s.Desc)
+		slices.Sort(nodes)
+		key := fmt.Sprint(nodes)
+		g := byNodes[key]
+		if g == nil {
+			g = &verifyGroup{key: key, nodes: nodes}
+			byNodes[key], v.groups = g, append(v.groups, g)
+		}
+		g.shards = append(g.shards, c)
+		v.window, v.from = append(v.window, c), s.Desc.End
+		v.windowBytes += c.memory()
+	}
 }
 
 // showProgress updates the first step of the job.
 func (v *verifyTask) showProgress(state placement.StepState, detail string) {
-	s := placement.Step{
-		Name: stepVerify, State: state, Detail: detail, Done: v.job.Done, Total: max(v.job.Total, v.job.Done),
-	}
-	for _, c := range v.window {
-		if c.got == nil {
-			s.BytesDone, s.Bytes = s.BytesDone+c.done.Load(), s.Bytes+c.total.Load()
+	done := v.job.Done + v.ahead
+	s := placement.Step{Name: stepVerify, State: state, Detail: detail, Done: done, Total: max(v.job.Total, done)}
+	for _, c := range v.running {
+		if p := c.progress.Load(); p != nil {
+			s.BytesDone, s.Bytes = s.BytesDone+p.Done, s.Bytes+p.Total
 		}
 	}
 	steps := []placement.Step{s}

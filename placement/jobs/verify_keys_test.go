@@ -25,7 +25,7 @@ func TestAVerifyFollowsKeysThatMoveToAnotherShard(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			b := newBench(t)
 			var once sync.Once
-			b.fakeCluster.mu.verify = func(ctx context.Context, id base.ShardID, _ func(done, total uint64)) ([]string, error) {
+			b.fakeCluster.mu.verify = func(ctx context.Context, id base.ShardID, _ func(placement.VerifyProgress)) ([]string, error) {
 				if id == 3 {
 					once.Do(func() {
 						if err := change(ctx, b.fakeCluster); err != nil {

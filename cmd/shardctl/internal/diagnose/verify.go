@@ -25,7 +25,7 @@ replica could not be compared and the others agree, the job fails and the comman
   shardctl verify --shard s12 --rate 16MiB --wait`,
 	}
 	c.Flags().StringVar(&shard, "shard", "", "only this shard, such as s12 (default: all)")
-	c.Flags().StringVar(&rate, "rate", "", "maximum bytes per second that each replica reads, such as 16MiB (without it: 32MiB)")
+	c.Flags().StringVar(&rate, "rate", "", "maximum bytes per second that each node reads, such as 16MiB (default: adapts to the load)")
 	return jobs.Command(o, c, func(_ []string) (*sharddv1.JobSpec, error) {
 		spec := &sharddv1.JobSpec{Kind: admin.KindVerify}
 		var err error

@@ -142,7 +142,7 @@ func (c *JobCluster) statusOf(ctx context.Context, id base.ShardID, replica base
 	return resp.Status
 }
 
-func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
+func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(placement.VerifyProgress)) (
 	[]string, error) {
 	findings, err := c.Shards.Verify(ctx, id, rate, report)
 	return findings, CallError(err)

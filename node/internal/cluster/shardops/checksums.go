@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"hash"
 	"hash/crc64"
+	"slices"
 	"sync"
 	"time"
 
@@ -21,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -35,8 +37,8 @@ const (
 	checksumLifetime = 10 * time.Minute
 	// maxKeptSpans bounds the spans of those results, because a large shard has thousands.
 	maxKeptSpans = 128 << 10
-	// defaultVerifyRate is the number of bytes per second that a node reads if the verification sets no rate.
-	defaultVerifyRate = 32 << 20
+	// checksumStep is how many bytes a computation reads between two pauses.
+	checksumStep = 256 << 10
 )
 
 // verifiedStore is the part of shard.Store that Checksums uses.
@@ -46,20 +48,30 @@ type verifiedStore interface {
 }
 
 // Checksums computes the checksums of local replicas. The store hands it a view of a replica's data at one applied index.
-// A single goroutine reads the views in turn, at a limited rate. The results are kept for the node that compares them.
+// Several workers read the views, as fast as the governor allows. Views whose verification has a rate take turns, so that the
+// rate bounds the whole node. The results are kept for the node that compares them.
 type Checksums struct {
-	self  base.StoreID
-	store verifiedStore
-	clock clock.Clock
-	bytes prometheus.Counter
-	wake  chan struct{} // capacity 1
+	cfg  ChecksumsConfig
+	wake chan struct{} // capacity 1
 
 	mu struct {
 		sync.Mutex
 		queue   []queuedRun
 		sums    map[sumKey]*checksum
+		running int
+		limited bool // a computation with a rate is running
 		stopped bool
 	}
+}
+
+// ChecksumsConfig has the dependencies of Checksums.
+type ChecksumsConfig struct {
+	Self     base.StoreID
+	Store    verifiedStore
+	Workers  int                // the most computations at a time
+	Governor *governor.Governor // nil: they run at full speed
+	Clock    clock.Clock
+	Bytes    prometheus.Counter // that were read
 }
 
 type sumKey struct {
@@ -74,26 +86,27 @@ type queuedRun struct {
 
 // checksum is one computation and its result. Checksums.mu guards it.
 type checksum struct {
-	state string // waiting, running, done or failed
-	err   string
-	index uint64
-	rows  uint64
-	bytes uint64
-	total uint64
-	spans []*pb.SpanSum
-	at    time.Duration // Boot time of the last change of state
+	state   string // waiting, running, done or failed
+	err     string
+	index   uint64
+	rows    uint64
+	bytes   uint64
+	total   uint64
+	spans   []*pb.SpanSum
+	at      time.Duration // Boot time of the last change of state
+	fetched bool          // a response has carried the result
 }
 
-// NewChecksums returns the Checksums of a store. It adds the bytes that it reads to the counter.
-func NewChecksums(self base.StoreID, store verifiedStore, c clock.Clock, bytes prometheus.Counter) *Checksums {
-	v := &Checksums{self: self, store: store, clock: c, bytes: bytes, wake: make(chan struct{}, 1)}
+// NewChecksums returns the Checksums of a store.
+func NewChecksums(cfg ChecksumsConfig) *Checksums {
+	v := &Checksums{cfg: cfg, wake: make(chan struct{}, 1)}
 	v.mu.sums = make(map[sumKey]*checksum)
 	return v
 }
 
 // Add queues a computation and never blocks. It serves as shard.Config.OnVerify.
 func (v *Checksums) Add(run shard.VerifyRun) {
-	now := v.clock.Boot()
+	now := v.cfg.Clock.Boot()
 	sum := &checksum{state: "waiting", index: run.Index, at: now}
 	if run.View != nil {
 		sum.total = run.View.ApproxBytes()
@@ -125,9 +138,9 @@ func (v *Checksums) Add(run shard.VerifyRun) {
 // Checksum implements InternalService. It returns the progress or the result of a computation.
 func (v *Checksums) Checksum(_ context.Context, req *pb.ChecksumRequest) (*pb.ChecksumResponse, error) {
 	id := base.ShardID(req.ShardId)
-	st, ok := v.store.Status(id)
+	st, ok := v.cfg.Store.Status(id)
 	if !ok {
-		return nil, noReplica(v.self, id)
+		return nil, noReplica(v.cfg.Self, id)
 	}
 	if st.Faulted != "" {
 		return nil, status.Errorf(codes.FailedPrecondition, "the replica has stopped: %s", st.Faulted)
@@ -135,13 +148,15 @@ func (v *Checksums) Checksum(_ context.Context, req *pb.ChecksumRequest) (*pb.Ch
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := cmp.Or(v.mu.sums[sumKey{id, req.VerifyId}], &checksum{state: "unknown"})
+	s.fetched = s.state == "done"
 	return &pb.ChecksumResponse{
 		State: s.state, Error: s.err, Index: s.index, Rows: s.rows, Bytes: s.bytes, TotalBytes: s.total, Spans: s.spans,
 		Applied: st.Applied,
 	}, nil
 }
 
-// expireLocked drops the results that are too old, and then the oldest ones while they are too many or too large.
+// expireLocked drops the results that are too old, and then the oldest ones while they are too many or too large. A result
+// that has not been fetched stays for as long as the comparing node may take, because many large ones can finish together.
 func (v *Checksums) expireLocked(now time.Duration) {
 	for {
 		var oldest sumKey
@@ -155,7 +170,8 @@ func (v *Checksums) expireLocked(now time.Duration) {
 				continue
 			}
 			spans += len(s.spans)
-			if o := v.mu.sums[oldest]; o == nil || s.at < o.at {
+			awaited := s.state == "done" && !s.fetched && now-s.at < verifyStallTimeout
+			if o := v.mu.sums[oldest]; !awaited && (o == nil || s.at < o.at) {
 				oldest = k
 			}
 		}
@@ -168,9 +184,14 @@ func (v *Checksums) expireLocked(now time.Duration) {
 
 // Run computes the queued checksums until ctx ends.
 func (v *Checksums) Run(ctx context.Context) error {
+	var workers sync.WaitGroup
+	defer workers.Wait()
 	for {
 		if q, ok := v.next(); ok {
-			v.compute(ctx, q)
+			workers.Go(func() {
+				v.compute(ctx, q)
+				v.release(q)
+			})
 			continue
 		}
 		if !ctxutil.Await(ctx, v.wake) {
@@ -180,17 +201,29 @@ func (v *Checksums) Run(ctx context.Context) error {
 	}
 }
 
+// next takes the first computation that may begin.
 func (v *Checksums) next() (queuedRun, bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if len(v.mu.queue) == 0 || v.mu.stopped {
+	i := slices.IndexFunc(v.mu.queue, func(q queuedRun) bool { return q.BytesPerSecond == 0 || !v.mu.limited })
+	if i < 0 || v.mu.running >= v.cfg.Workers {
 		return queuedRun{}, false
 	}
-	q := v.mu.queue[0]
-	v.mu.queue[0] = queuedRun{}
-	v.mu.queue = v.mu.queue[1:]
-	q.sum.state, q.sum.at = "running", v.clock.Boot()
+	q := v.mu.queue[i]
+	v.mu.queue = slices.Delete(v.mu.queue, i, i+1)
+	v.mu.running++
+	v.mu.limited = v.mu.limited || q.BytesPerSecond > 0
+	q.sum.state, q.sum.at = "running", v.cfg.Clock.Boot()
 	return q, true
+}
+
+// release frees the worker of a computation that has ended.
+func (v *Checksums) release(q queuedRun) {
+	defer ctxutil.Poke(v.wake)
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.mu.running--
+	v.mu.limited = v.mu.limited && q.BytesPerSecond == 0
 }
 
 // stop fails the queued computations and closes their views.
@@ -212,20 +245,18 @@ func (v *Checksums) compute(ctx context.Context, q queuedRun) {
 		v.finish(q, nil, err)
 		return
 	}
-	const step = 256 << 10
-	limit := rate.NewLimiter(rate.Limit(cmp.Or(q.BytesPerSecond, defaultVerifyRate)), 2*step+base.MaxValueSize)
-	limit.AllowN(time.Now(), limit.Burst()) // it starts empty, or small shards would never wait
+	pause := v.pacer(q.BytesPerSecond)
 	var read, counted uint64
 	s := newSummer()
 	for ; it.Valid(); it.Next() {
 		read += s.add(it)
-		if read-counted < step {
+		if read-counted < checksumStep {
 			continue
 		}
 		v.setProgress(q, s.rows, read, read-counted)
-		pause := limit.ReserveN(time.Now(), min(int(read-counted), limit.Burst())).Delay()
+		more := read - counted
 		counted = read
-		if !ctxutil.Sleep(ctx, pause) {
+		if !pause(ctx, more) {
 			break
 		}
 	}
@@ -236,8 +267,25 @@ func (v *Checksums) compute(ctx context.Context, q queuedRun) {
 	v.finish(q, s.end(), err)
 }
 
+// pacer returns a function that pauses one computation after it has read some bytes, for as long as the governor and the rate
+// demand. A rate of 0 is no limit. The function returns false if its context has ended.
+func (v *Checksums) pacer(bytesPerSecond uint64) func(ctx context.Context, bytes uint64) bool {
+	limit := rate.NewLimiter(cmp.Or(rate.Limit(bytesPerSecond), rate.Inf), 2*checksumStep+base.MaxValueSize)
+	resumed := time.Now()
+	limit.AllowN(resumed, limit.Burst()) // it starts empty, or small shards would never wait
+	return func(ctx context.Context, bytes uint64) bool {
+		now := time.Now()
+		byRate := limit.ReserveN(now, min(int(bytes), limit.Burst())).DelayFrom(now)
+		if pause := max(byRate, v.cfg.Governor.Pause(governor.Verify, now.Sub(resumed))); pause > 0 {
+			ctxutil.Sleep(ctx, pause)
+		}
+		resumed = time.Now()
+		return ctx.Err() == nil
+	}
+}
+
 func (v *Checksums) setProgress(q queuedRun, rows, read, more uint64) {
-	v.bytes.Add(float64(more))
+	v.cfg.Bytes.Add(float64(more))
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	q.sum.rows, q.sum.bytes, q.sum.total = rows, read, max(q.sum.total, read)
@@ -246,12 +294,12 @@ func (v *Checksums) setProgress(q queuedRun, rows, read, more uint64) {
 func (v *Checksums) finish(q queuedRun, spans []*pb.SpanSum, err error) {
 	if errors.Is(err, engine.ErrCorrupt) && !errors.Is(err, base.ErrNewer) {
 		d := q.View.Desc()
-		v.store.QuarantineRange(d.Start, d.End, "verify: "+err.Error())
+		v.cfg.Store.QuarantineRange(d.Start, d.End, "verify: "+err.Error())
 	}
 	err = cmp.Or(err, q.View.Close())
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	q.sum.at = v.clock.Boot()
+	q.sum.at = v.cfg.Clock.Boot()
 	if err != nil {
 		q.sum.state, q.sum.err = "failed", err.Error()
 		return

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -35,6 +36,8 @@ const (
 	// The interval between polls doubles from minVerifyPoll to maxVerifyPoll, so that a small shard finishes quickly.
 	minVerifyPoll = 5 * time.Millisecond
 	maxVerifyPoll = 100 * time.Millisecond
+	// A long comparison is polled less often, up to slowVerifyPoll, because one node polls those of the whole cluster.
+	slowVerifyPoll = time.Second
 	// skippedAfterPolls is the number of polls for which a replica may be past the index without a checksum before it counts
 	// as having skipped the entry. A checksum is registered shortly after the index is applied.
 	skippedAfterPolls = 5
@@ -46,8 +49,8 @@ const (
 
 // Verify compares all replicas of a shard, and returns a line for each difference. If some replica could not be compared, it
 // returns an error that says why, together with the differences between the others. rate limits the bytes per second that each
-// replica reads; 0 selects the default. If report is not nil, it receives the progress in bytes, summed over all replicas.
-func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
+// node reads; 0 leaves that to the node's governor. report may be nil.
+func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(placement.VerifyProgress)) (
 	differences []string, err error) {
 	for attempt := 1; ; attempt++ {
 		run, err := c.startVerification(ctx, id, rate)
@@ -138,9 +141,9 @@ func (c *Client) startVerification(ctx context.Context, id base.ShardID, rate ui
 }
 
 // collect polls the members until each has a result or has failed.
-func (v *verification) collect(ctx context.Context, report func(done, total uint64)) error {
+func (v *verification) collect(ctx context.Context, report func(placement.VerifyProgress)) error {
 	pauses := ctxutil.Backoff{First: minVerifyPoll, Most: maxVerifyPoll}
-	for {
+	for began := time.Now(); ; {
 		v.interval = pauses.Next()
 		var wg sync.WaitGroup
 		for _, p := range v.members {
@@ -150,22 +153,24 @@ func (v *verification) collect(ctx context.Context, report func(done, total uint
 		}
 		wg.Wait()
 		open := 0
-		var done, total uint64
+		var progress placement.VerifyProgress
 		for _, p := range v.members {
 			if !p.over {
 				open++
+				progress.Waiting = progress.Waiting || p.resp.GetState() != "running"
 			}
 			if p.resp != nil {
-				done, total = done+p.resp.Bytes, total+max(p.resp.TotalBytes, p.resp.Bytes)
+				progress.Done += p.resp.Bytes
+				progress.Total += max(p.resp.TotalBytes, p.resp.Bytes)
 			}
 		}
 		if report != nil {
-			report(done, total)
+			report(progress)
 		}
 		if open == 0 {
 			return nil
 		}
-		if !ctxutil.Sleep(ctx, v.interval) {
+		if !ctxutil.Sleep(ctx, max(v.interval, min(time.Since(began)/32, slowVerifyPoll))) {
 			return fmt.Errorf("verify %s: %w", v.shard, ctx.Err())
 		}
 	}
