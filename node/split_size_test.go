@@ -23,8 +23,8 @@ func TestTheSplitSizeOfAClusterCanBeSetAndMadeAutomaticAgain(t *testing.T) {
 				return err
 			})
 		}
-		expect(&pb.SetBalanceRequest{}, 256<<20, "doubles above 192 GiB")
+		expect(&pb.SetBalanceRequest{}, 256<<20, "doubles above 64 GiB")
 		expect(&pb.SetBalanceRequest{Limits: &pb.BalanceLimits{SplitBytes: 1 << 30}}, 1<<30, "set for the cluster")
-		expect(&pb.SetBalanceRequest{ResetSplitBytes: true}, 256<<20, "doubles above 192 GiB")
+		expect(&pb.SetBalanceRequest{ResetSplitBytes: true}, 256<<20, "doubles above 64 GiB")
 	})
 }

@@ -41,7 +41,7 @@ func TestTheNumberOfPiecesFollowsTheBytes(t *testing.T) {
 		{64, 1, 5 << 10, 64, 64},
 		{8192, 1, 5 << 10, 32, 32},
 		{8192, 1, 1 << 20, 2048, 2048},
-		{1024, 64, 16 << 20, 2754, 4674}, // a terabyte; a fixed split size of 256 MiB would make 6,144 pieces
+		{1024, 64, 16 << 20, 1602, 4290}, // a terabyte; a fixed split size of 256 MiB would make 6,144 pieces
 	} {
 		if pieces, ingestions := planOf(t, c.shards, c.files, c.fileBytes); pieces != c.pieces || ingestions != c.ingestions {
 			t.Errorf("%+v: got %d pieces and %d ingestions", c, pieces, ingestions)

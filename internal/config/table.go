@@ -284,7 +284,7 @@ func Table(c *Config) []*Setting {
 				Doc: "Size on disk at which a shard is split. At twice that size, the shard rejects writes that add data until the " +
 					"split is done. Smaller shards move and recover faster, but there are more shards to manage. `shardctl balance " +
 					"limits` and placement rules override this setting for the cluster.",
-				Zero:     "means that the size is 256MiB until the largest store has 192GiB, and then doubles with that store up to 4GiB",
+				Zero:     "means that the size is 256MiB until the largest store has 64GiB, and then doubles with that store up to 8GiB",
 				MinusOne: "disables splits by size"},
 			{Name: "split-load-requests", Value: intVar(nil, defaults.SplitLoadRequests), Field: "SplitLoadRequests", KeepZero: true, ZeroIsOff: true,
 				Range: between(0, 1<<30), GoRange: unchecked, Agree: ShouldAgree,

@@ -46,7 +46,7 @@ func SnapshotStreams(cpus int) int { return min(max(2, cpus/2), 16) }
 // Splits, merges and repairs.
 const (
 	SplitBytes        = 256 << 20 // until the stores are large
-	MaxSplitBytes     = 4 << 30   // up to which the split size grows by itself
+	MaxSplitBytes     = 8 << 30   // up to which the split size grows by itself
 	SplitLoadRequests = 2500      // per second
 	SplitLoadBytes    = 32 << 20  // per second
 	SplitCPUMicros    = 500_000   // per second; not a setting

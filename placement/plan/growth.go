@@ -7,13 +7,18 @@ import (
 	"github.com/shardd/shardd/internal/defaults"
 )
 
-// Unless an operator has chosen a split size, the size follows the largest store, so that no node has many more than a thousand
-// replicas. It only doubles or halves, because each change makes the planner check all shards again.
+// Unless an operator has chosen a split size, the size follows the largest store, so that a node has a few hundred replicas.
+// Fewer replicas put more writes into each Raft entry: on 1,024 shards, an update takes 1.6 times the CPU time that it takes on 128.
+// The size only doubles or halves, because each change makes the planner check all shards again.
+//
+// It stops at 8 GiB, so a store of 4 TiB has 512 to 1,024 replicas. Larger shards would make repairs slower, because a node stages
+// 64 GiB of Raft snapshots, and needs about ten streams to receive 1 GiB/s. Also, the log that a leader must keep during a copy grows
+// with the square of the size: the copy takes longer, and the shard gets more of the writes.
 
 const (
 	// growAt is how many times the split size a store may hold before that size doubles. A shard has between half and all of
-	// the split size, so such a store has 768 to 1,536 replicas.
-	growAt = 768
+	// the split size, so such a store has 256 to 512 replicas.
+	growAt = 256
 	// shrinkAt takes the place of growAt for a size that has been reached. The gap keeps the size from flapping.
 	shrinkAt = growAt * 3 / 4
 	// shrinkAfter is how long the stores must be too small for the size before it halves.
@@ -41,6 +46,7 @@ func splitBytesFor(storeBytes, factor uint64) uint64 {
 type Growth struct {
 	size       uint64
 	storeBytes uint64        // of the largest store
+	lasting    uint64        // the size that is left once it has halved as often as the stores demand
 	justified  time.Duration // when the stores were last large enough for size
 	settled    bool
 	stores     int
@@ -75,6 +81,7 @@ func (g *Growth) Observe(v *ClusterView, now time.Duration) {
 		g.excess = max(g.excess, g.size)
 		g.size, g.justified = g.size/2, now
 	}
+	g.lasting = min(g.size, most)
 	if g.excess > g.size {
 		largest := uint64(0)
 		for _, s := range v.shards {
@@ -97,12 +104,14 @@ func (g Growth) NodeBytes() uint64 {
 }
 
 // Sizes returns the split size, and the merge size that goes with it. Once the split size has grown, the merge size is the highest
-// that Config allows. Otherwise the shards from the time when the store was small would stay for ever.
+// that Config allows. Otherwise the shards from the time when the store was small would stay for ever. While the split size is about
+// to halve, merges go by the size that will last, because their results would be split again.
 func (g Growth) Sizes() (split, merge uint64) {
-	if g.size <= defaults.SplitBytes {
-		return defaults.SplitBytes, defaults.SplitBytes / 10
+	split = max(g.size, defaults.SplitBytes)
+	if g.lasting <= defaults.SplitBytes {
+		return split, defaults.SplitBytes / 10
 	}
-	return g.size, g.size / 4
+	return split, g.lasting / 4
 }
 
 // Limits returns Config.Operators and Config.StoreSnapshots for a cluster in which nobody has set them. streams is how many Raft

@@ -15,16 +15,16 @@ func TestTheSplitSizeFollowsTheLargestStoreWithoutFlapping(t *testing.T) {
 		newDriver         bool
 	}{
 		{storeGiB: 1, wantMiB: 256},
-		{storeGiB: 192, wantMiB: 256},
-		{storeGiB: 193, wantMiB: 512},
-		{storeGiB: 145, wantMiB: 512, after: time.Hour},
-		{storeGiB: 145, wantMiB: 512, newDriver: true},
-		{storeGiB: 1024, wantMiB: 2048},
-		{storeGiB: 100_000, wantMiB: 4096},
-		{storeGiB: 1, wantMiB: 4096, after: shrinkAfter - time.Second},
-		{storeGiB: 1, wantMiB: 2048, after: time.Second},
-		{storeGiB: 1, wantMiB: 2048, after: time.Second},
-		{storeGiB: 1, wantMiB: 1024, after: time.Hour},
+		{storeGiB: 64, wantMiB: 256},
+		{storeGiB: 65, wantMiB: 512},
+		{storeGiB: 49, wantMiB: 512, after: time.Hour},
+		{storeGiB: 49, wantMiB: 512, newDriver: true},
+		{storeGiB: 1024, wantMiB: 4096},
+		{storeGiB: 100_000, wantMiB: 8192},
+		{storeGiB: 1, wantMiB: 8192, after: shrinkAfter - time.Second},
+		{storeGiB: 1, wantMiB: 4096, after: time.Second},
+		{storeGiB: 1, wantMiB: 4096, after: time.Second},
+		{storeGiB: 1, wantMiB: 2048, after: time.Hour},
 	} {
 		if step.newDriver {
 			g = Growth{}
@@ -51,7 +51,7 @@ func TestShardsTakeWritesUntilTheyAreSplitToALowerSize(t *testing.T) {
 		storeGiB, shardMiB, wantMiB uint64
 		newDriver                   bool
 	}{
-		{storeGiB: 1024, shardMiB: 2000, wantMiB: 2048},
+		{storeGiB: 300, shardMiB: 2000, wantMiB: 2048},
 		{storeGiB: 1, shardMiB: 2000, wantMiB: 2000},
 		{storeGiB: 1, shardMiB: 2000, wantMiB: 2000},
 		{storeGiB: 1, shardMiB: 2000, wantMiB: 2000, newDriver: true},

@@ -46,29 +46,29 @@ func (c largeCluster) grow(bytes uint64, within time.Duration) {
 	c.Run(within)
 }
 
-func TestANodeWithATerabyteHasAboutAThousandReplicas(t *testing.T) {
+func TestANodeWithATerabyteHasAFewHundredReplicas(t *testing.T) {
 	if testing.Short() {
-		t.Skip("simulates hours with a thousand shards; not with -short")
+		t.Skip("simulates hours with hundreds of shards; not with -short")
 	}
 	c := newLargeCluster(t, 16, 1<<20)
 	c.grow(100<<30, 20*time.Minute)
-	c.settle("100 GiB", 256<<20, 400, 800)
-	c.grow(924<<30, time.Hour)
-	c.settle("1 TiB", 2<<30, 700, 1500)
+	c.settle("100 GiB", 512<<20, 200, 520)
+	c.grow(1180<<30, time.Hour)
+	c.settle("1.25 TiB", 8<<30, 200, 520)
 
 	c.Takeover(time.Minute)
-	if done := c.settle("another driver", 2<<30, 700, 1500); done[plan.OpSplit]+done[plan.OpMerge] > 0 {
+	if done := c.settle("another driver", 8<<30, 200, 520); done[plan.OpSplit]+done[plan.OpMerge] > 0 {
 		t.Error("another driver has changed the shards")
 	}
 
 	c.AddNode(nil, 4<<40)
 	c.Lose(1)
-	if done := c.settle("a repair", 2<<30, 700, 1500); done[plan.OpMove]+done[plan.OpAdd] < c.Shards()-1 {
+	if done := c.settle("a repair", 8<<30, 200, 520); done[plan.OpMove]+done[plan.OpAdd] < c.Shards()-1 {
 		t.Error("the replicas of the lost node were not replaced")
 	}
 	c.Commission(1, plan.Removed)
 	c.AddNode(nil, 4<<40)
-	if done := c.settle("a fourth node", 2<<30, 700, 1500); done[plan.OpMove] < c.Shards()/2 || done[plan.OpSplit] > 0 {
+	if done := c.settle("a fourth node", 8<<30, 200, 520); done[plan.OpMove] < c.Shards()/2 || done[plan.OpSplit] > 0 {
 		t.Error("the new node has not got its share of whole shards")
 	}
 
@@ -83,12 +83,12 @@ func TestANodeWithATerabyteHasAboutAThousandReplicas(t *testing.T) {
 
 func TestTheSmallShardsOfALargeStoreAreMerged(t *testing.T) {
 	c := newLargeCluster(t, 3000, 180<<20)
-	if done := c.settle("after an upgrade", 1<<30, 700, 1600); done[plan.OpSplit] > 0 {
+	if done := c.settle("after an upgrade", 4<<30, 250, 550); done[plan.OpSplit] > 0 {
 		t.Error("shards were split")
 	}
 	c.Churn(0.1)
 	c.Run(30 * time.Minute)
-	if done := c.settle("after deletions", 256<<20, 200, 1600); done[plan.OpSplit] > 0 {
+	if done := c.settle("after deletions", 512<<20, 100, 550); done[plan.OpSplit] > 0 {
 		t.Error("shards were split")
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 func TestTheSplitSizeGrowsOnlyIfNobodyHasChosenOne(t *testing.T) {
 	v := plan.NewClusterView()
-	if _, err := v.Report(&plan.StoreReport{Store: 1, Incarnation: 1, Full: true, DiskBytes: 1 << 40}); err != nil {
+	if _, err := v.Report(&plan.StoreReport{Store: 1, Incarnation: 1, Full: true, DiskBytes: 300 << 30}); err != nil {
 		t.Fatal(err)
 	}
 	var early plan.Growth
@@ -27,8 +27,8 @@ func TestTheSplitSizeGrowsOnlyIfNobodyHasChosenOne(t *testing.T) {
 		growth             plan.Growth
 		split, merge, sent uint64
 	}{
-		{why: "largest store has 1024 GiB", growth: settled, split: 2 << 30, merge: 512 << 20, sent: 2 << 30},
-		{why: "waiting for reports", growth: early, split: 2 << 30, merge: 512 << 20, sent: 4 << 30},
+		{why: "largest store has 300 GiB", growth: settled, split: 2 << 30, merge: 512 << 20, sent: 2 << 30},
+		{why: "waiting for reports", growth: early, split: 2 << 30, merge: 512 << 20, sent: 8 << 30},
 		{why: "automatic", node: NodeSettings{MergeBytes: 1 << 20}, growth: settled, split: 2 << 30, merge: 1 << 20, sent: 2 << 30},
 		{why: "set for the cluster", cluster: 10 << 20, growth: settled, split: 10 << 20, merge: 1 << 20, sent: 10 << 20},
 		{why: "setting split-size", node: NodeSettings{Split: shard.SplitLimits{Bytes: 256 << 20}}, growth: settled,
