@@ -24,6 +24,9 @@ const (
 	// splitStallTimeout is how long a split may make no progress.
 	splitStallTimeout = 2 * time.Minute
 	splitTimeout      = 30 * time.Second
+	// splitScanRate extends splitTimeout if the leader chooses the keys, because it may have to scan the shard. It is half of the
+	// bytes per second to which the engine limits that scan.
+	splitScanRate = 32 << 20
 )
 
 // splitTask is a running split.
@@ -117,8 +120,8 @@ func (s *splitTask) step(ctx context.Context) {
 }
 
 // advance sends one command, or finds that it is done. refused: the shard has turned it down for good.
-func (s *splitTask) advance(ctx context.Context) (refused bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, splitTimeout)
+func (s *splitTask) advance(parent context.Context) (refused bool, err error) {
+	ctx, cancel := context.WithTimeout(parent, splitTimeout)
 	defer cancel()
 	spec := &s.job.Spec
 	if len(spec.Keys) == 0 {
@@ -130,6 +133,8 @@ func (s *splitTask) advance(ctx context.Context) (refused bool, err error) {
 			s.job.Done = s.job.Total
 			return false, nil
 		}
+		ctx, cancel := context.WithTimeout(parent, splitTimeout+time.Duration(now.Bytes()/splitScanRate)*time.Second)
+		defer cancel()
 		err = s.r.cluster.Split(ctx, SplitCommand{Desc: now.Desc, By: spec.By, Parts: spec.Parts, Bytes: now.Bytes()})
 		if err == nil {
 			s.job.Done = s.job.Total
