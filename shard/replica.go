@@ -69,6 +69,7 @@ type replica struct {
 	suspected  atomic.Bool                   // in Store.suspects.list
 	wanted     atomic.Bool                   // its worker has yet to learn that a request needs a leader
 	dataGoing  atomic.Bool                   // its data is being removed or replaced, so reads now prove nothing
+	urgent     bool                          // in Store.changes.urgent; guarded by its lock
 	strain     space.Strain                  // when it last needed a full disk
 
 	size shardSize

@@ -82,13 +82,12 @@ type outgoingState struct {
 
 // leaderState is a replica's leadership, and the requests to give it away.
 type leaderState struct {
-	leads    bool    // according to Raft; requests see replica.lead
 	leading  leading // state of the current leadership
 	transfer *transfer
 	asked    []transferRequest // taken from the inbox, not started
 }
 
-// electionState says when a replica wakes and campaigns.
+// electionState says whether a replica leads, and when it wakes and campaigns.
 type electionState struct {
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
 	released    releasedBy      // the last leader that gave up its lease
@@ -99,6 +98,7 @@ type electionState struct {
 	voteGrace   int32           // ticks that it skips as a candidate; see awaitsVotes
 	notifyIn    int32           // ticks until a leader of an earlier term is notified again
 	campaign    campaignMode
+	leads       bool // according to Raft; requests see replica.lead
 	waking      bool // in worker.queue.wakes
 	inElections bool // in worker.queue.elections
 	nonvoter    bool // according to the applied configuration (V13)

@@ -35,7 +35,6 @@ type shardSize struct {
 	size.Estimate
 	measuring sync.Mutex
 	later     time.Duration // its earliest time in Store.changes.later, or 0; belongs to the caller of Changed
-	urgent    bool          // in Store.changes.urgent; guarded by its lock
 }
 
 func (s *Store) sizeLimit() size.Limit { return size.Limit(s.splitLimits().Bytes) }

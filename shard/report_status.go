@@ -260,8 +260,8 @@ func (c *changes) mark(r *replica) {
 func (c *changes) markUrgent(r *replica) {
 	c.Lock()
 	defer c.Unlock()
-	if !r.size.urgent {
-		r.size.urgent = true
+	if !r.urgent {
+		r.urgent = true
 		c.urgent = append(c.urgent, r)
 	}
 }
@@ -272,7 +272,7 @@ func (c *changes) take() (list []*replica, removed []base.ShardID) {
 	c.Lock()
 	defer c.Unlock()
 	for _, r := range c.urgent {
-		r.size.urgent = false
+		r.urgent = false
 	}
 	turn := c.queue[:min(len(c.queue), queuedPerCall)]
 	for _, r := range turn {

@@ -63,24 +63,22 @@ func (l Limit) unit() uint64 {
 type Estimate struct {
 	rows, requests part
 
-	tables atomic.Uint64 // of both parts in tables, at the last measurement
-	at     atomic.Int64  // of the last measurement, on Clock.Boot; 0 never
-	due    atomic.Int64  // when to measure again if somebody asks
-	stale  atomic.Bool   // deletions, or another range: what was measured may be far too much
-	desc   atomic.Pointer[base.Descriptor]
-
-	newRange atomic.Bool // a split or merge since the last measurement
+	tables   atomic.Uint64 // of both parts in tables, at the last measurement
+	at       atomic.Int64  // of the last measurement, on Clock.Boot; 0 never
+	due      atomic.Int64  // when to measure again if somebody asks
+	stale    atomic.Bool   // deletions, or another range: what was measured may be far too much
+	newRange atomic.Bool   // a split or merge since the last measurement
+	desc     atomic.Pointer[base.Descriptor]
 
 	// These fields belong to the running measurement.
 	wait  time.Duration // until due
-	count rowCount
+	count *rowCount     // nil unless the last count has reached the end of the range
 }
 
 // rowCount is the last exact count of a shard's rows. Both sizes include the bytes that were written since.
 type rowCount struct {
-	fewKeys bool   // the count reached the end of the range
-	exact   uint64 // its result
-	rough   uint64 // what the tables and memtables gave at that time
+	exact uint64 // its result
+	rough uint64 // what the tables and memtables gave at that time
 }
 
 // Bytes returns the size without a new measurement.
@@ -212,14 +210,18 @@ func (e *Estimate) Begin(epoch engine.FlushEpoch, limit Limit, replicas int64) M
 // bytes of the rows, and false if there are too many. Refine calls it again only after a flush or compaction has changed the reading,
 // and not while the shard gets many writes.
 func (e *Estimate) Refine(m *Measurement, limit Limit, count func() (uint64, bool)) {
-	c, rows := &e.count, &m.Rows
-	c.exact, c.rough = c.exact+rows.written, c.rough+rows.written
-	outdated := c.rough != rows.total
-	if e.newRange.Swap(false) || c.fewKeys && outdated && rows.written < limit.unit()/trickleFraction {
-		c.exact, c.fewKeys = count()
-		c.rough = rows.total
+	rows, recount := &m.Rows, e.newRange.Swap(false)
+	if c := e.count; c != nil {
+		c.exact, c.rough = c.exact+rows.written, c.rough+rows.written
+		recount = recount || c.rough != rows.total && rows.written < limit.unit()/trickleFraction
 	}
-	if c.fewKeys && c.rough == rows.total {
+	if recount {
+		e.count = nil
+		if exact, fewKeys := count(); fewKeys {
+			e.count = &rowCount{exact: exact, rough: rows.total}
+		}
+	}
+	if c := e.count; c != nil && c.rough == rows.total {
 		rows.total = c.exact
 	}
 }
