@@ -403,7 +403,9 @@ func TestSpaceReturnsWhenASixthOfTheReplicasHasLeft(t *testing.T) {
 		settleTables(t, e)
 		time.Sleep(time.Minute)
 		before, live := storedBytes(t, o.FS), s.bytes()
-		for shard := 1; shard < shards; shard += 6 {
+		// The estimates of such small shards are so rough that the first one may already count as a large part. So each removal comes
+		// before the previous ones count as stopped.
+		for shard, gap := 1, 8*time.Second; shard < shards; shard, gap = shard+6, gap*7/4 {
 			if n := e.db.Metrics().Compact.BlobFileRewriteCount; n > 0 {
 				t.Errorf("%d blob files were rewritten while replicas were still leaving", n)
 			}
@@ -413,7 +415,7 @@ func TestSpaceReturnsWhenASixthOfTheReplicasHasLeft(t *testing.T) {
 				b.RemoveReplica(Removal{Shard: d.Shard, Mark: ReplicaMark{NextReplicaID: 4}, Desc: d})
 			})
 			maps.DeleteFunc(s, func(row int, _ []byte) bool { return row/shardRows == shard })
-			time.Sleep(time.Minute)
+			time.Sleep(gap)
 		}
 		time.Sleep(5 * time.Minute)
 		if freed, left := before-storedBytes(t, o.FS), live-s.bytes(); freed < left*8/10 {
