@@ -43,9 +43,7 @@ func TestAFullNodeIsFreedByTheManualsSteps(t *testing.T) {
 		"rows fill it, and it is enlarged":       {(*fullNode).fillWithRows, (*fullNode).enlarge},
 		"a program fills it, and leaves":         {(*fullNode).fillFromOutside, (*fullNode).enlarge},
 		"a program fills it, and rows make room": {(*fullNode).fillFromOutside, (*fullNode).deleteRows, (*fullNode).stopAndStart},
-		"both fill it, and the node loses power": {
-			(*fullNode).fillWithRows, (*fullNode).settle, (*fullNode).fillFromOutside, (*fullNode).losePower, (*fullNode).deleteRows,
-		},
+		"both fill it, and the node loses power": {(*fullNode).fillWithRows, (*fullNode).fillFromOutside, (*fullNode).losePower, (*fullNode).deleteRows},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runReplayably(t, func(t *testing.T) {
@@ -118,10 +116,6 @@ func (f *fullNode) fillWithRows() {
 	f.putUntilRefused()
 }
 
-// settle lets the node finish the work that the rows have caused. On a full disk, that work may use up the reserve, and a start then
-// says how much to free.
-func (f *fullNode) settle() { time.Sleep(time.Minute) }
-
 // fillFromOutside takes the last byte, and for a while also what the node frees.
 func (f *fullNode) fillFromOutside() {
 	for range 1 + f.dice.IntN(3) {
@@ -147,8 +141,10 @@ func (f *fullNode) stopAndStart() {
 	f.must("start", f.launch(f.node))
 }
 
+// losePower keeps what was not synced. The disk in memory never writes anything back by itself, so it would lose the reserve, and the
+// other program would get its space.
 func (f *fullNode) losePower() {
-	f.crash(f.dice, f.node)
+	f.ended(f.node, f.node.Crash(100, 0))
 	f.node.Disk().LimitSpace(dataDir, 0)
 	f.must("start", f.launch(f.node))
 }
