@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"go.etcd.io/etcd/raft/v3"
-	"go.etcd.io/etcd/raft/v3/tracker"
 	"go.uber.org/goleak"
 
 	"github.com/shardd/shardd/engine"
@@ -18,16 +16,6 @@ import (
 	"github.com/shardd/shardd/internal/test/testutil"
 	"github.com/shardd/shardd/internal/wire"
 )
-
-// follower returns what the leader knows of a replica.
-func follower(lead *testNode, shard base.ShardID, id base.ReplicaID) (out tracker.Progress) {
-	lead.store.replicas.lookup(shard).worker.rn.WithProgress(func(to uint64, _ raft.ProgressType, pr tracker.Progress) {
-		if to == uint64(id) {
-			out = pr
-		}
-	})
-	return out
-}
 
 // describe is what store 1 announces to replica 2 of a shard on store 2.
 func (c *cluster) describe(v *engine.ShardView, shard base.ShardID) *engine.SnapshotMeta {

@@ -228,20 +228,6 @@ func (c *scaleConfig) updatesOf(nodes int) (ycsb.Properties, error) {
 	return properties(cellSpec{uniformUpdates, nodes * c.Clients}, config{Records: nodes * c.Records, Duration: c.Duration, Warmup: c.Warmup})
 }
 
-// startLimited starts and loads a cluster of three nodes that has all its shards from the beginning. Its nodes have no CPU limit yet.
-func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string) (*limitedCluster, error) {
-	const nodes = 3
-	p, err := cfg.updatesOf(nodes)
-	if err != nil {
-		return nil, err
-	}
-	s, err := sharddCluster{binary: binary, dir: dir, flags: cfg.Flags, env: []string{"GOMAXPROCS=1"}}.startLoaded(ctx, nodes*cfg.Shards, p)
-	if err != nil {
-		return nil, err
-	}
-	return &limitedCluster{system: s, cfg: cfg, updates: p}, nil
-}
-
 // limit moves each node into a cgroup of its own. Lapses and leader changes count from here on.
 func (c *limitedCluster) limit(ctx context.Context, name string) error {
 	if _, _, err := c.disruptions(ctx); err != nil {
