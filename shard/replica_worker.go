@@ -22,6 +22,7 @@ type replicaWorker struct {
 	leaderState     // lead_lease.go, lead_transfer.go
 	electionState   // lead_election.go
 	lifeCycleState  // life_cycle.go
+	delayState      // write_propose.go; shares a word with lifeCycleState
 	memberState     // life_membership.go
 	snapshotState   // life_snapshot.go, upkeep_catchup.go
 	truncationState // upkeep_compact.go, upkeep_backlog.go
@@ -40,10 +41,9 @@ type raftState struct {
 	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term
 }
 
-// lifeCycleState says whether the worker may touch a replica, and where the replica comes from.
+// lifeCycleState says whether the worker may touch a replica.
 type lifeCycleState struct {
-	predecessor *replica // the replaced object, whose lease grant this one inherits; nil if none
-	life        lifeState
+	life lifeState
 }
 
 // tickState says how much attention a replica gets from its worker.
@@ -89,6 +89,7 @@ type leaderState struct {
 
 // electionState says whether a replica leads, and when it wakes and campaigns.
 type electionState struct {
+	predecessor *replica        // the replaced object, whose lease grant this one inherits; nil if none
 	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
 	released    releasedBy      // the last leader that gave up its lease
 	election    pendingElection // the election that it is queued for
@@ -104,17 +105,21 @@ type electionState struct {
 	nonvoter    bool // according to the applied configuration (V13)
 }
 
+// delayState says why the writes of a replica wait.
+type delayState struct {
+	blocked  bool   // writes wait for uncommitted entries to commit
+	freezing bool   // writes wait for the outcome of a proposed Freeze
+	orphans  uint16 // sweeps that pending writes have waited since the leadership was lost
+}
+
 // requestState holds the requests that the worker has taken from a replica's inbox, and has not answered.
 type requestState struct {
-	blocked  bool             // writes wait for uncommitted entries to commit
-	freezing bool             // writes wait for the outcome of a proposed Freeze
-	orphans  uint16           // sweeps that pending writes have waited since the leadership was lost
-	writes   []WriteRequest   // not yet proposed
-	unbound  []*proposal      // proposed in this step, before Ready
-	pending  []*proposal      // in (term, index) order
-	reads    []ReadRequest    // not yet assigned to a read index
-	indexes  []readIndex      // requested, oldest first
-	calls    []func(*replica) // taken from the inbox, not run
+	writes  []WriteRequest   // not yet proposed
+	unbound []*proposal      // proposed in this step, before Ready
+	pending []*proposal      // in (term, index) order
+	reads   []ReadRequest    // not yet assigned to a read index
+	indexes []readIndex      // requested, oldest first
+	calls   []func(*replica) // taken from the inbox, not run
 	trackedEntries
 }
 
