@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -96,4 +97,35 @@ type senderFunc func(to base.StoreID, op *wire.Op, done func(wire.Response, erro
 
 func (f senderFunc) Send(_ context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
 	f(to, op, done)
+}
+
+// explaining is a cluster whose node 1 says why it cannot serve, while the others are down.
+type explaining struct{ *world }
+
+func (explaining) Send(_ context.Context, to base.StoreID, _ *wire.Op, done func(wire.Response, error)) {
+	if to == 1 {
+		done(wire.Response{Code: wire.Unavailable, Payload: []byte("the true cause")}, nil)
+		return
+	}
+	done(wire.Response{}, ErrNotSent)
+}
+
+func TestAnErrorNamesTheCauseWhicheverReplicaWasAskedLast(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := explaining{newWorld(0)}
+		r, last := New(Config{Directory: s, Sender: s}), map[base.StoreID]bool{}
+		for timeout := time.Second; len(last) < 3 && timeout < time.Minute; timeout += 50 * time.Millisecond {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			_, err := r.Do(ctx, wire.Op{Code: wire.OpPut, Key: key(0)})
+			cancel()
+			e, ok := errors.AsType[*Error](err)
+			if !ok || !errors.Is(err, ErrUnavailable) || strings.Count(err.Error(), "the true cause") != 1 {
+				t.Fatal(err)
+			}
+			last[e.Store] = true
+		}
+		if len(last) < 3 {
+			t.Errorf("only %v were asked last", last)
+		}
+	})
 }

@@ -59,6 +59,7 @@ type request struct {
 	lookup   bool
 	out      outcome
 	said     error     // why the last attempt that was not cut short has failed
+	cause    error     // the last reason that a node has given for being unavailable
 	slots    *slotPool // where the slot of its session is from; nil: this Router has given it none
 	unsure   error     // why it is not known what an earlier copy of the write has done; nil: none has done anything
 	barrier  bool      // it is the barrier of Resolve
@@ -281,6 +282,9 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 	}
 	if err == nil {
 		err = reasonOf(resp)
+		if resp.Code == wire.Unavailable {
+			req.cause = err
+		}
 	}
 	if write && !req.ends.IsZero() && time.Until(req.ends) < r.cfg.ReadTimeout/4 {
 		req.slow++
@@ -334,6 +338,8 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		kind = ErrOverloaded
 	case diskFull(err):
 		kind = ErrDiskFull
+	case req.cause != nil && !errors.Is(err, req.cause): // the replicas are asked in turn, so the last one may know nothing
+		err = fmt.Errorf("%w; earlier: %v", err, req.cause)
 	}
 	req.fail(kind, endedBy(ctx, err))
 }
