@@ -42,6 +42,8 @@ const (
 	memTableShare, mostMemTable = 128, 1 << 30
 	// cachePerMemTable keeps the memtables, whose memory Pebble takes from the cache, from taking all of it.
 	cachePerMemTable = 8
+	// leastCachePerMemTable leaves room for blocks beside the two memtables that Pebble always has: the current one and a recycled one.
+	leastCachePerMemTable = 3
 )
 
 // fitMachine derives the defaults that depend on the machine, and returns the memory of the process.
@@ -50,6 +52,7 @@ func fitMachine(cfg *config.Config, table []*config.Setting) memory {
 	if m.bytes > 0 {
 		fit(table, m)
 	}
+	keepRoomForBlocks(table)
 	// The runtime follows the quota of the process's own cgroup, but not that of a group around it.
 	cpus := runtime.GOMAXPROCS(0)
 	if n := cpusWithin(cpus, sysinfo.CgroupLimits(os.DirFS("/")).CPUs); n < cpus && os.Getenv("GOMAXPROCS") == "" {
@@ -112,6 +115,17 @@ func fitGrowth(table []*config.Setting, name string, most int64, why string) int
 		derive(limit, most, why)
 	}
 	return sizeOf(limit)
+}
+
+// keepRoomForBlocks raises a block cache that the memtables would fill, because it would then cache nothing.
+func keepRoomForBlocks(table []*config.Setting) {
+	for _, suffix := range []string{"", "-max"} {
+		cache, memTable := setting(table, "cache"+suffix), setting(table, "memtable"+suffix)
+		if least := leastCachePerMemTable * sizeOf(memTable); sizeOf(cache) < least {
+			derive(cache, least, fmt.Sprintf("raised to %d times %s, because memtables take their memory from the cache",
+				leastCachePerMemTable, memTable.Name))
+		}
+	}
 }
 
 // explainCPUs says what 0 stands for in the settings that follow the number of CPUs.

@@ -87,3 +87,20 @@ func TestTheDumpExplainsEachDerivedValue(t *testing.T) {
 		}
 	}
 }
+
+func TestTheMemTablesLeaveRoomInTheCache(t *testing.T) {
+	for given, want := range map[string]string{
+		"cache=64MiB":                    "96MiB 96MiB 32MiB 32MiB",
+		"cache=96MiB":                    "96MiB 96MiB 32MiB 32MiB",
+		"cache-max=64MiB":                "96MiB 96MiB 32MiB 32MiB",
+		"memtable=128MiB":                "384MiB 384MiB 128MiB 128MiB",
+		"cache=32MiB memtable=16MiB":     "48MiB 48MiB 16MiB 16MiB",
+		"cache=128MiB memtable-max=1GiB": "128MiB 3GiB 32MiB 1GiB",
+	} {
+		table := fitted(t, 2<<10, strings.Fields(given)...)
+		keepRoomForBlocks(table)
+		if got := valuesOf(table, "cache", "cache-max", "memtable", "memtable-max"); got != want {
+			t.Errorf("%s: %s, want %s", given, got, want)
+		}
+	}
+}
