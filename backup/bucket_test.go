@@ -417,6 +417,30 @@ func TestACredentialsFileMayHaveAnyLineEnds(t *testing.T) {
 	}
 }
 
+func TestProfilesWithSimilarNamesStayApart(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "credentials")
+	check(os.WriteFile(file, []byte(`AWS_ACCESS_KEY_ID = top
+AWS_SECRET_ACCESS_KEY = 0
+[prod]
+aws_access_key_id = lower
+aws_secret_access_key = 1
+aws_session_token = token
+[PROD]
+aws_access_key_id = upper
+aws_secret_access_key = 2
+[prod.eu]
+aws_access_key_id = eu
+aws_secret_access_key = 3
+`), 0o600))
+	for profile, want := range map[string]string{"": "top/0/", "prod": "lower/1/token", "PROD": "upper/2/", "prod.eu": "eu/3/", "Prod": "//"} {
+		t.Setenv("AWS_PROFILE", profile)
+		v, err := keys{file}.Retrieve()
+		if got := v.AccessKeyID + "/" + v.SecretAccessKey + "/" + v.SessionToken; got != want || (err != nil) != (profile == "Prod") {
+			t.Errorf("[%s]: got %s and %v, want %s", profile, got, err, want)
+		}
+	}
+}
+
 // The test uses the real clock, because it uses TCP.
 func TestAProxyThatRefusesIsNamed(t *testing.T) {
 	withoutAWSVariables(t)

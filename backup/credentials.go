@@ -95,12 +95,8 @@ func (k keys) Retrieve() (v credentials.Value, _ error) {
 		}
 		profile := cmp.Or(os.Getenv("AWS_PROFILE"), "default")
 		missing = fmt.Sprintf("%s must be UTF-8 text with the lines [%s], aws_access_key_id = ... and aws_secret_access_key = ...", k.file, profile)
-		text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // the parser takes a lone CR for a part of the line
-		parsed, err := ini.LoadSources(ini.LoadOptions{Insensitive: true, SpaceBeforeInlineComment: true}, text)
-		if err != nil { // which quotes the line, perhaps with the secret
-			parsed = ini.Empty()
-		}
-		get = func(key string) string { return parsed.Section(profile).Key(key).String() }
+		values := readProfile(text, profile)
+		get = func(key string) string { return values[strings.ToLower(key)] }
 	}
 	v = credentials.Value{
 		AccessKeyID: get("AWS_ACCESS_KEY_ID"), SecretAccessKey: get("AWS_SECRET_ACCESS_KEY"), SessionToken: get("AWS_SESSION_TOKEN"),
@@ -110,6 +106,20 @@ func (k keys) Retrieve() (v credentials.Value, _ error) {
 		return v, fmt.Errorf("no credentials for S3: %s", missing)
 	}
 	return v, nil
+}
+
+// readProfile returns the values of one profile of a credentials file, by their names in lower case. It returns none if the file is
+// malformed, because the parser's error quotes the line, perhaps with the secret.
+func readProfile(text []byte, profile string) map[string]string {
+	text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // the parser takes a lone CR for a part of the line
+	parsed, err := ini.LoadSources(ini.LoadOptions{InsensitiveKeys: true, SpaceBeforeInlineComment: true}, text)
+	if err != nil {
+		return nil
+	}
+	if profile == "default" && !parsed.HasSection(profile) {
+		profile = ini.DefaultSection // the lines before the first section
+	}
+	return parsed.Section(profile).KeysHash() // with Key, the profile prod.eu would inherit from prod
 }
 
 // checkedProvider marks every failure to get keys as ErrAuthentication. In particular, a missing token file must not look like
