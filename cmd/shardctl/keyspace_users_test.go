@@ -102,7 +102,7 @@ func TestUsersGoFromEtcdToAKeyspaceAndBack(t *testing.T) {
 	source := dialEtcd(t, strings.TrimPrefix(first.URL, "http://"))
 	source.enableUsers()
 	password := filepath.Join(t.TempDir(), "password")
-	source.must(os.WriteFile(password, []byte("root"), 0o600))
+	source.must(os.WriteFile(password, []byte("root\n  \n"), 0o600))
 	u := newKeyspaceUser(t, 1)
 	u.run("import etcd --keyspace file", 0, "users: 2", source.snapshotAsRoot())
 	u.run("import etcd --keyspace live --etcd-user root", 0, "users: 2", "--etcd-password-file", password, first.URL)

@@ -264,6 +264,17 @@ func (c *Client) attempt(ctx context.Context, conn *grpc.ClientConn, method stri
 	return conn.Invoke(ctx, method, req, resp)
 }
 
+// passwordAdvice says what to do about a password that etcd has refused.
+func passwordAdvice(password string) string {
+	switch {
+	case strings.ContainsAny(password, "\r\n"):
+		return "The password has more than one line. Remove everything else from its file or variable."
+	case password != strings.TrimSpace(password):
+		return "The password begins or ends with white space. Remove that, unless it is a part of the password."
+	}
+	return "Check the name in --etcd-user, and that user's password."
+}
+
 // explain gives an error of gRPC its exit code and remedy.
 func (c *Client) explain(err error) error {
 	st, ok := status.FromError(err)
@@ -273,6 +284,8 @@ func (c *Client) explain(err error) error {
 	code, next, text := cli.ExitFailed, "", strings.TrimPrefix(st.Message(), "etcdserver: ")
 	text = strings.NewReplacer(`connection error: desc = `, "", "transport: ", "", "Error while dialing: ", "", `"`, "").Replace(text)
 	switch {
+	case errors.Is(err, pb.ErrAuthFailed) && c.cfg.User != "":
+		code, next = cli.ExitDenied, passwordAdvice(c.cfg.Password)
 	case errors.Is(err, pb.ErrUserEmpty), errors.Is(err, pb.ErrAuthFailed):
 		code, next = cli.ExitDenied, "Log in with --etcd-user and --etcd-password-file."
 	case st.Code() == codes.PermissionDenied:

@@ -94,6 +94,15 @@ func TestAWriterAdaptsToLowLimitsAndLostLeases(t *testing.T) {
 	}
 }
 
+func TestTheAdviceForARefusedPasswordNamesWhatIsOddAboutIt(t *testing.T) {
+	for password, want := range map[string]string{"wrong": "Check the name", "secret ": "white space", "root\nsecret": "more than one line"} {
+		c := &Client{cfg: Config{User: "root", Password: password}}
+		if e, ok := errors.AsType[*cli.Error](c.explain(pb.ErrAuthFailed)); !ok || !strings.Contains(e.Next, want) {
+			t.Errorf("%q: got %#v, want the advice %q", password, e, want)
+		}
+	}
+}
+
 func TestCertificatesAndPasswords(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	member, me := ca.Node(1, "127.0.0.1"), ca.Client("me")

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/spf13/cobra"
 
@@ -118,7 +119,9 @@ func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Cl
 		if err != nil {
 			return nil, cli.Usagef("--etcd-password-file: %w", err)
 		}
-		cfg.Password = strings.Trim(string(b), "\r\n")
+		if cfg.Password = passwordIn(string(b)); cfg.Password == "" {
+			return nil, cli.Usagef("--etcd-password-file %s is empty: write the password into it", f.passwordFile)
+		}
 	}
 	switch {
 	case cfg.Timeout <= 0:
@@ -129,6 +132,17 @@ func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Cl
 		return nil, cli.Usagef("--etcd-password-file needs --etcd-user")
 	}
 	return etcd.NewClient(cfg)
+}
+
+// passwordIn returns the text of a file without the blank lines around it. Spaces on the password's own line belong to it.
+func passwordIn(text string) string {
+	before := text[:len(text)-len(strings.TrimLeftFunc(text, unicode.IsSpace))]
+	text = text[strings.LastIndexAny(before, "\r\n")+1:]
+	end := len(strings.TrimRightFunc(text, unicode.IsSpace))
+	if spaces := strings.IndexAny(text[end:], "\r\n"); spaces >= 0 {
+		return text[:end+spaces]
+	}
+	return text
 }
 
 // firstKey returns the lowest key in a range, or nil if the range is empty.
