@@ -51,6 +51,18 @@ func TestPrefixIsASwitchForTheLastArgument(t *testing.T) {
 	})
 }
 
+func TestACommandWithoutItsGroupLeadsToTheWholeCommand(t *testing.T) {
+	for typed, want := range map[string]string{
+		"split": "shards split", "split s2 --at m": "shards split", "split --help": "shards split", "move s2 --to n4": "shards move",
+		"decommission n3": "nodes decommission", "backup set": "backup schedule set", "shards splt --at m": "shards split",
+	} {
+		code, stdout, stderr := executeOn(t, env.Network{}, "", strings.Fields(typed)...)
+		if code != cli.ExitUsage || stdout != "" || !strings.Contains(stderr, "Did you mean `shardctl "+want+"`?") {
+			t.Errorf("%s: exit code %d, %s%s", typed, code, stdout, stderr)
+		}
+	}
+}
+
 func TestCommandsUseTheStandardSpellings(t *testing.T) {
 	insteadOf := map[string]string{
 		"describe": "show", "get": "show", "inspect": "show", "info": "show", "ls": "list", "diff": "apply FILE --dry-run",

@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -77,6 +78,9 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, in io.Read
 	root.SetErr(errOut)
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
+		if unknown := unknownCommand(c, c.Flags().Args()); unknown != nil { // the flag may be one of the command that was meant
+			return unknown
+		}
 		next := fmt.Sprintf("`%s --help` lists the flags.", c.CommandPath())
 		if flag, ok := strings.CutPrefix(err.Error(), "unknown flag: --"); ok {
 			if near := similarFlag(c, flag); near != "" {
@@ -89,8 +93,15 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, in io.Read
 		return &Error{Code: ExitUsage, Err: err, Next: next}
 	})
 	usageOnBadArgs(root)
+	var noHelp error // cobra would print the help of the group for a command that the group does not have
+	help := root.HelpFunc()
+	root.SetHelpFunc(func(c *cobra.Command, args []string) {
+		if noHelp = unknownCommand(c, c.Flags().Args()); noHelp == nil {
+			help(c, args)
+		}
+	})
 	cmd, err := root.ExecuteContextC(ctx)
-	if err == nil {
+	if err = cmp.Or(err, noHelp); err == nil {
 		return ExitOK
 	}
 	// cobra has no typed error for this one.
@@ -144,22 +155,11 @@ func usageOnBadArgs(c *cobra.Command) {
 	}
 	if c.HasSubCommands() && !c.Runnable() {
 		c.DisableFlagsInUseLine = true
-		c.Args = func(cmd *cobra.Command, args []string) error {
-			if len(args) == 0 {
-				return nil
-			}
-			next := fmt.Sprintf("`%s --help` lists the commands.", cmd.CommandPath())
-			var names []string
-			for _, sub := range cmd.Commands() {
-				if sub.IsAvailableCommand() {
-					names = append(names, sub.Name())
-				}
-			}
-			if near := config.Similar(names, args[0]); near != "" {
-				next = fmt.Sprintf("Did you mean `%s %s`? %s", cmd.CommandPath(), near, next)
-			}
-			return &Error{Code: ExitUsage, Err: fmt.Errorf("unknown command %q for %q", args[0], cmd.CommandPath()), Next: next}
+		if c.Annotations == nil {
+			c.Annotations = map[string]string{}
 		}
+		c.Annotations[groupAnnotation] = "true"
+		c.Args = unknownCommand
 		c.RunE = func(cmd *cobra.Command, _ []string) error { return cmd.Help() }
 		return
 	}
@@ -173,6 +173,52 @@ func usageOnBadArgs(c *cobra.Command) {
 		}
 		return nil
 	}
+}
+
+// groupAnnotation marks a command that only has subcommands, and takes no arguments.
+const groupAnnotation = "group"
+
+// unknownCommand returns a usage error if c is a group and has arguments, because the first one is then none of its commands.
+func unknownCommand(c *cobra.Command, args []string) error {
+	if c.Annotations[groupAnnotation] == "" || len(args) == 0 {
+		return nil
+	}
+	next := fmt.Sprintf("`%s --help` lists the commands.", c.CommandPath())
+	if meant := similarCommands(c, args[0]); len(meant) > 0 {
+		next = fmt.Sprintf("Did you mean `%s`? %s", strings.Join(meant, "` or `"), next)
+	}
+	return &Error{Code: ExitUsage, Err: fmt.Errorf("unknown command %q for %q", args[0], c.CommandPath()), Next: next}
+}
+
+// similarCommands returns the paths of the commands that a user may have meant with a name: those of that name in the groups
+// below c, or else the command of c with the most similar name.
+func similarCommands(c *cobra.Command, name string) []string {
+	if paths := commandsNamed(c, name); len(paths) > 0 {
+		return paths
+	}
+	var names []string
+	for _, sub := range c.Commands() {
+		if sub.IsAvailableCommand() {
+			names = append(names, sub.Name())
+		}
+	}
+	if near := config.Similar(names, name); near != "" {
+		return []string{c.CommandPath() + " " + near}
+	}
+	return nil
+}
+
+func commandsNamed(c *cobra.Command, name string) (paths []string) {
+	for _, sub := range c.Commands() {
+		switch {
+		case !sub.IsAvailableCommand():
+		case sub.Name() == name:
+			paths = append(paths, sub.CommandPath())
+		default:
+			paths = append(paths, commandsNamed(sub, name)...)
+		}
+	}
+	return paths
 }
 
 // AbortOnCrash makes a panic, a fatal error of the runtime, SIGABRT and SIGQUIT end the process by SIGABRT, after the stacks
