@@ -233,7 +233,7 @@ func (l *lateServices) serve(_ any, ss grpc.ServerStream) error {
 	case ok:
 		return s.handler(s.impl, ss)
 	case !ready:
-		return status.Errorf(codes.Unavailable, "%s: %s", method, membership.WaitingText)
+		return rpc.WithOutcome(codes.Unavailable, rpc.NotDone, method+": "+membership.WaitingText)
 	}
 	return status.Errorf(codes.Unimplemented, "unknown method %s", method)
 }

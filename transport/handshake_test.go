@@ -3,7 +3,9 @@ package transport
 import (
 	"errors"
 	"io"
+	"log/slog"
 	"net"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -89,6 +91,39 @@ func TestWrongStoreAtAnAddressIsNoReasonToStop(t *testing.T) {
 	sendUntil(t, one, three, voteMsg(2))
 	if len(one.fenced) != 0 || two.rec.has(raftpb.MsgVote, 1) {
 		t.Error("fenced, or stepped for somebody else")
+	}
+}
+
+// logLines passes on the lines of a log, and drops those for which it has no room.
+type logLines chan string
+
+func (l logLines) Write(line []byte) (int, error) {
+	select {
+	case l <- string(line):
+	default:
+	}
+	return len(line), nil
+}
+
+func TestAPeerThatIsStillStartingIsNoReasonToWarn(t *testing.T) {
+	for want, refusal := range map[string]error{
+		`INFO msg="peer awaited"`:     rpc.WithOutcome(codes.Unavailable, rpc.NotDone, "waiting for init"),
+		`WARN msg="peer unreachable"`: status.Error(codes.Unavailable, "a proxy has no node behind it"),
+	} {
+		b, log := newBook(), make(logLines, 100)
+		one := start(t, b, 1, "", func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+		start(t, b, 2, "", nil, grpc.StreamInterceptor(func(any, grpc.ServerStream, *grpc.StreamServerInfo, grpc.StreamHandler) error {
+			return refusal
+		}))
+		one.tr.Send(2, []raftwire.RaftMessage{voteMsg(1)})
+		select {
+		case line := <-log:
+			if !strings.Contains(line, want) {
+				t.Errorf("got %s, want %s", line, want)
+			}
+		case <-time.After(waitTimeout):
+			t.Errorf("nothing was logged, want %s", want)
+		}
 	}
 }
 

@@ -10,7 +10,9 @@ import (
 
 	"github.com/golang/snappy"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -330,7 +332,8 @@ func (l *lane) awaitWork(ctx context.Context) bool {
 // failed logs a failed attempt, the first time, and tells the node if a peer has fenced us.
 func (l *lane) failed(err error) {
 	var ref *RefusedError
-	if errors.Is(err, errNoAddress) {
+	isStarting := status.Code(err) == codes.Unavailable && rpc.OutcomeIn(err) == rpc.NotDone // only a node adds the outcome
+	if isStarting || errors.Is(err, errNoAddress) {
 		l.say(stateAwaited, slog.Any("reason", err))
 		return
 	}
@@ -339,6 +342,10 @@ func (l *lane) failed(err error) {
 		return
 	}
 	l.t.metrics.refusals.WithLabelValues("dialler", ref.Reason.String()).Inc()
+	if ref.Reason == RefusedNotReady {
+		l.say(stateAwaited, slog.Any("reason", err))
+		return
+	}
 	news := l.say("refused: "+ref.Reason.String(), slog.Any("error", err))
 	if ref.By != 0 && l.t.cfg.Misplaced != nil {
 		l.t.cfg.Misplaced(ref.By, ref.Addr)
@@ -348,7 +355,7 @@ func (l *lane) failed(err error) {
 	}
 }
 
-// stateAwaited is that of a peer which may not be dialled yet, as after each start.
+// stateAwaited is that of a peer which may not be dialled yet, or responds that it is not ready, as after each start.
 const stateAwaited = "awaited"
 
 // say logs a state of the lane unless it was the last one logged, and reports whether it was news.
