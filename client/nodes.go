@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -256,7 +257,7 @@ func (n *nodes) ask(ctx context.Context, addr string, key []byte, reverse bool) 
 		routes = append(routes, router.Route{Desc: d, Leader: base.StoreID(rt.GetLeader())})
 	}
 	if len(routes) == 0 {
-		return nil, fmt.Errorf("the node knows no shard for %q", shorten(key))
+		return nil, fmt.Errorf("the node knows no shard for %q", shorten(bytes.TrimPrefix(key, base.UserStart())))
 	}
 	n.prefer(addr)
 	n.learn(resp.Members)

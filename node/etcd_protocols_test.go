@@ -151,3 +151,12 @@ func TestAFullPoolOfMessagesIsCalledOverloadAtEveryPort(t *testing.T) {
 		}
 	})
 }
+
+func TestAnErrorNamesTheKeyAsTheCallerWroteIt(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSecuredPort(t, "require", testKeyspace, func(*Config) {})
+		kv := pb.NewKVServiceClient(dialPort(t, p.Addr(), p.tlsWith(p.ca.Client("ops"))).conn)
+		_, err := kv.Put(testContext(t), &pb.PutRequest{Key: []byte("x"), Value: make([]byte, 1<<20+1)})
+		wantPortError(t, "a put above the limit of values", err, codes.InvalidArgument, `put "x"`)
+	})
+}

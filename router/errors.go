@@ -1,6 +1,7 @@
 package router
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"time"
@@ -60,7 +61,7 @@ type Error struct {
 
 // Error names the operation, where it failed and why.
 func (e *Error) Error() string {
-	s := fmt.Sprintf("%s %.64q", e.Op, e.Key)
+	s := fmt.Sprintf("%s %.64q", e.Op, shownKey(e.Key))
 	if e.Shard != 0 {
 		s += fmt.Sprintf(" on %s", e.Shard)
 	}
@@ -84,3 +85,6 @@ func (e *Error) Unwrap() []error {
 	}
 	return []error{e.Kind, e.Reason}
 }
+
+// shownKey returns a routing key as the caller knows it, without the byte of the user space.
+func shownKey(key []byte) []byte { return bytes.TrimPrefix(key, base.UserStart()) }

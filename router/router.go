@@ -274,7 +274,7 @@ func (r *Router) route(ctx context.Context, req *request) error {
 		}
 		if found == e {
 			// Not where the shard ends: the caller of a node may have no right to know.
-			return fmt.Errorf("%q is not in %s: %w", out, e.desc.Shard, ErrCrossShard)
+			return fmt.Errorf("%.64q is not in %s: %w", shownKey(out), e.desc.Shard, ErrCrossShard)
 		}
 		e, req.entry = found, found
 	}

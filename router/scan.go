@@ -328,7 +328,7 @@ func (r *Router) Shards(ctx context.Context, lo, hi []byte) ([]Route, error) {
 			continue
 		}
 		if err == nil {
-			err = fmt.Errorf("the directory knows no shard for %q", at)
+			err = fmt.Errorf("the directory knows no shard for %.64q", shownKey(at))
 		}
 		req.attempts++
 		req.out = outcome{err: fmt.Errorf("look up shards: %w: %w", err, ErrNotSent)}
