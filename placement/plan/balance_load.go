@@ -10,18 +10,21 @@ import (
 
 // measure is one way to measure load.
 type measure struct {
-	name  string
+	text  func(sum int64) string
 	of    func(Load) int64
 	sum   func(*LoadSum) int64
 	floor func(*Config) int64 // a store with less is never too busy
 }
 
 var measures = [...]measure{
-	{"requests", func(l Load) int64 { return int64(l.Requests()) }, func(s *LoadSum) int64 { return s.Requests },
+	{func(n int64) string { return fmt.Sprintf("%d requests per second", n) },
+		func(l Load) int64 { return int64(l.Requests()) }, func(s *LoadSum) int64 { return s.Requests },
 		func(c *Config) int64 { return int64(c.HotFloor) }},
-	{"bytes", func(l Load) int64 { return int64(l.Bytes()) }, func(s *LoadSum) int64 { return s.Bytes },
+	{func(n int64) string { return formatBytes(uint64(max(n, 0))) + " per second" },
+		func(l Load) int64 { return int64(l.Bytes()) }, func(s *LoadSum) int64 { return s.Bytes },
 		func(c *Config) int64 { return int64(c.HotFloor) << 12 }},
-	{"CPU", func(l Load) int64 { return int64(l.CPUMicros) }, func(s *LoadSum) int64 { return s.CPUMicros },
+	{func(micros int64) string { return fmt.Sprintf("%d %% CPU", micros/10_000) },
+		func(l Load) int64 { return int64(l.CPUMicros) }, func(s *LoadSum) int64 { return s.CPUMicros },
 		func(c *Config) int64 { return int64(c.HotFloor) * 100 }},
 }
 
@@ -79,6 +82,11 @@ func (r *round) balanceLoad() {
 	}
 }
 
+// compare describes the loads of two stores.
+func (m *measure) compare(from, to *projectedStore) string {
+	return fmt.Sprintf("%s has %s and %s has %s", from.ID, m.text(m.sum(&from.load)), to.ID, m.text(m.sum(&to.load)))
+}
+
 // meanAndMax returns the mean and the largest of a measure.
 func (m *measure) meanAndMax(stores []*projectedStore) (mean float64, hi int64) {
 	for _, a := range stores {
@@ -111,9 +119,6 @@ func (r *round) evensLoad(m *measure, load Load, from, to *projectedStore, eligi
 
 // moveLoadOff moves the load of one shard off a store.
 func (r *round) moveLoadOff(m *measure, sh *Shard, from *projectedStore, eligible []*projectedStore, tol int) bool {
-	why := func(to *projectedStore) string {
-		return fmt.Sprintf("%s has %d %s per second and %s has %d", from.ID, m.sum(&from.load), m.name, to.ID, m.sum(&to.load))
-	}
 	var heirs []*projectedStore
 	for i := range sh.Listed() {
 		p := &sh.Peers[i]
@@ -126,7 +131,7 @@ func (r *round) moveLoadOff(m *measure, sh *Shard, from *projectedStore, eligibl
 	})
 	for _, to := range heirs {
 		if staysWithinTolerance(eligible, byLeaders, from, to, tol) {
-			r.transfer(sh, from, to, why(to))
+			r.transfer(sh, from, to, m.compare(from, to))
 			return true
 		}
 		// The numbers of leaders allow no transfer alone. A quiet shard comes back in return, from the receiver or from a
@@ -158,7 +163,7 @@ func (r *round) moveLoadOff(m *measure, sh *Shard, from *projectedStore, eligibl
 	}
 	leadersAllow := staysWithinTolerance(eligible, byLeaders, from, to, tol)
 	if leadersAllow && r.fillRange(r.eligible()).allows(from, to) {
-		r.move(sh, from, to, why(to))
+		r.move(sh, from, to, m.compare(from, to))
 		return true
 	}
 	// With copysets, leader transfers cannot take load out of a copyset. A replica comes back in return, so that the
@@ -170,7 +175,7 @@ func (r *round) moveLoadOff(m *measure, sh *Shard, from *projectedStore, eligibl
 	if back == nil {
 		return false
 	}
-	r.move(sh, from, to, why(to))
+	r.move(sh, from, to, m.compare(from, to))
 	r.move(back, to, from, "in exchange for "+sh.ID.String()+", which is busier")
 	return true
 }
@@ -229,8 +234,7 @@ func (r *round) swap(m *measure, sh *Shard, from, to, giver *projectedStore) boo
 		if p := back.ListedOn(from.ID); p == nil || !r.mayTakeOver(back, p) || !r.swapEvensLoad(m, sh, back, from, to, giver) {
 			continue
 		}
-		r.transfer(sh, from, to, fmt.Sprintf("%s has %d %s per second and %s has %d",
-			from.ID, m.sum(&from.load), m.name, to.ID, m.sum(&to.load)))
+		r.transfer(sh, from, to, m.compare(from, to))
 		r.transfer(back, giver, from, "in exchange for "+sh.ID.String()+", which is busier")
 		return true
 	}

@@ -87,6 +87,21 @@ func (v *ClusterView) Needs() map[string]int {
 	return out
 }
 
+// Problems is like Needs, but does not count the extra replica that a shard has while one of the operators moves it.
+func (v *ClusterView) Problems(running []*Operator) map[string]int {
+	out, name := v.Needs(), needNames[bits.TrailingZeros(uint(NeedTrim))]
+	moving := map[base.ShardID]bool{}
+	for _, op := range running {
+		if sh := v.shards[op.Shard]; sh != nil && sh.need&NeedTrim != 0 {
+			moving[sh.ID] = true
+		}
+	}
+	if out[name] -= len(moving); out[name] == 0 {
+		delete(out, name)
+	}
+	return out
+}
+
 // The checks of a shard run when the shard has changed, or when a time has come that an earlier check waits for. They
 // look at the shard, its stores and its right neighbour, and store the result in Shard.need. A planning round then
 // serves these needs.
@@ -327,7 +342,7 @@ func (v *ClusterView) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) 
 	// after some time, unless the leader has measured the new range and the shard will soon reject writes.
 	age := v.checkTime() - sh.Changed
 	if b := v.rules.Boundary(sh.Start, sh.End); b != "" {
-		tr.notef("split", "another rule begins inside the shard, at %q", b)
+		tr.notef("split", "another rule begins inside the shard, at %q", shownKey(b))
 		need |= NeedSplit
 	}
 	if sh.class&classBig != 0 {
@@ -342,7 +357,7 @@ func (v *ClusterView) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) 
 	if sh.class&classBusy != 0 {
 		switch {
 		case sh.class&classHotKey != 0:
-			tr.notef("split", "the shard is busy, but a split would not help because key %q carries the load", sh.HotKey())
+			tr.notef("split", "the shard is busy, but a split would not help because key %q carries the load", shownKey(sh.HotKey()))
 			need |= NeedHotKey
 		case sh.class&classHasSpot == 0:
 			tr.note("split", "the shard is busy, but its leader has found no key that divides the load")
@@ -487,3 +502,6 @@ func formatBytes(n uint64) string {
 	}
 	return fmt.Sprintf("%d B", n)
 }
+
+// shownKey returns a routing key as a user knows it, without the byte of the user space.
+func shownKey(key string) string { return strings.TrimPrefix(key, string(base.UserStart())) }

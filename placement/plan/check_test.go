@@ -71,6 +71,26 @@ func TestSmallNeighboursMergeOnceTheyFitTogether(t *testing.T) {
 	}
 }
 
+func TestTheExtraReplicaOfAMovingShardIsNoProblem(t *testing.T) {
+	c := newIdleCluster(4, 1, 2, 3, 4)
+	c.proposes(OpRemove, Config{}, time.Second)
+	var running []*Operator
+	for want := 2; want >= 0; want-- {
+		if got := c.v.Problems(running); got["too many replicas"] != want || want == 0 && len(got) > 0 {
+			t.Errorf("with %d moves: %v", len(running), got)
+		}
+		running = append(running, &Operator{Kind: OpMove, Shard: base.ShardID(2 + len(running))})
+	}
+}
+
+func TestLoadsAreShownInTheirUnits(t *testing.T) {
+	for i, want := range []string{"1271789 requests per second", "1241 KiB per second", "127 % CPU"} {
+		if got := measures[i].text(1271789); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 // unmetRule has a constraint that no store meets.
 type unmetRule struct{ Uniform }
 

@@ -136,8 +136,12 @@ func driverLine(b *sharddv1.BalanceStatusResponse) string {
 	if p := b.GetPaused(); len(p) > 0 {
 		line += "; paused: " + strings.Join(p, " ")
 	}
-	if p := render.DriverProblems(b); p != "" {
-		line += "; " + p
+	work, problems := render.DriverNeeds(b)
+	if work != "" {
+		line += "; to do: " + work
+	}
+	if problems != "" {
+		line += "; " + problems
 	}
 	return line
 }

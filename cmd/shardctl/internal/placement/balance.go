@@ -107,8 +107,9 @@ func balanceText(b *sharddv1.BalanceStatusResponse, ended int) string {
 	if b.GetQuietRounds() > 0 || b.GetQuietMs() > 0 {
 		quiet = fmt.Sprintf("for %s, %d rounds", render.Duration(render.Millis(b.GetQuietMs())), b.GetQuietRounds())
 	}
+	work, problems := render.DriverNeeds(b)
 	text := cli.Fields("driver", render.DriverState(b), "paused", strings.Join(b.GetPaused(), " "), "rounds", round,
-		"quiet", quiet, "problems", cmp.Or(render.DriverProblems(b), "none"),
+		"quiet", quiet, "to do", work, "problems", cmp.Or(problems, "none"),
 		"copysets", copysetsText(b),
 		"spread", fmt.Sprintf("Replica counts differ by %d between nodes, and leader counts by %d.", b.GetReplicaSpread(),
 			b.GetLeaderSpread()))

@@ -18,15 +18,25 @@ func DriverState(b *sharddv1.BalanceStatusResponse) string {
 	return s
 }
 
-// DriverProblems is "3 short of voters, 1 over size", "" if there is nothing.
-func DriverProblems(b *sharddv1.BalanceStatusResponse) string {
-	var parts []string
+// DriverNeeds lists the counts that the driver reports, as in "3 short of voters, 1 misplaced". It tells ordinary work from problems.
+// A shard that is only in the wrong place is waiting for its turn while the driver is busy, and is a problem if the driver is not.
+func DriverNeeds(b *sharddv1.BalanceStatusResponse) (work, problems string) {
+	var toDo, wrong []string
 	for _, p := range b.GetProblems() {
+		list := &wrong
+		switch p.GetWhat() {
+		case "to split", "to merge":
+			list = &toDo
+		case "misplaced", "badly spread", "led from the wrong node", "too many replicas":
+			if len(b.GetRunning()) > 0 {
+				list = &toDo
+			}
+		}
 		if p.GetCount() > 0 {
-			parts = append(parts, fmt.Sprintf("%d %s", p.GetCount(), p.GetWhat()))
+			*list = append(*list, fmt.Sprintf("%d %s", p.GetCount(), p.GetWhat()))
 		}
 	}
-	return strings.Join(parts, ", ")
+	return strings.Join(toDo, ", "), strings.Join(wrong, ", ")
 }
 
 // OperatorName is a job's name, or t1, t2 and so on for a transfer; an operator that is about to begin has none yet.

@@ -69,7 +69,7 @@ func (d *Driver) Status(ctx context.Context, _ *pb.BalanceStatusRequest) (*pb.Ba
 	for _, e := range slices.Backward(st.recent) {
 		resp.Recent = append(resp.Recent, e.proto(now))
 	}
-	needs := c.view.Needs()
+	needs := c.view.Problems(st.withUnreported(st.operators(jobs, now)))
 	for _, what := range slices.Sorted(maps.Keys(needs)) {
 		resp.Problems = append(resp.Problems, &pb.Count{What: what, Count: uint64(needs[what])})
 	}
