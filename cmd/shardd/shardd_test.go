@@ -2,6 +2,7 @@ package main
 
 import (
 	"flag"
+	"os"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
@@ -13,6 +14,7 @@ import (
 var update = flag.Bool("update", false, "rewrite the golden files and the reference page")
 
 func TestMain(m *testing.M) {
+	_ = os.Unsetenv("SHARDD_SEED") // the patched runtime has read it, and shardd would take it for an unknown setting
 	testscript.Main(m, map[string]func(){"shardd": func() {
 		panicOnSignal()
 		main()
