@@ -332,7 +332,8 @@ func decodeHeartbeats(h frameHeader, body []byte, from, to base.StoreID, msgs []
 		case flags&^(heartbeatResponse|heartbeatHasAck) != 0:
 			return msgs, fmt.Errorf("unknown heartbeat flags %#x: %w", flags, ErrFrame)
 		case flags&heartbeatHasAck != 0:
-			if size += ackSize; len(body) < size {
+			size += ackSize
+			if len(body) < size {
 				return msgs, fmt.Errorf("stamped heartbeat of %d bytes: %w", len(body), ErrFrame)
 			}
 			var err error

@@ -121,7 +121,8 @@ const shareOne = 1 << 16
 // one is above what a busy machine adds by taking the processor away.
 func (c *coldness) note(took time.Duration) {
 	share := c.share.Load()
-	if share -= share / 64; took > slowGet {
+	share -= share / 64
+	if took > slowGet {
 		share += shareOne / 64
 	}
 	c.share.Store(share)
@@ -170,11 +171,13 @@ func (st *opStream) runGets() {
 		st.mu.Unlock()
 		buf, took := st.runGet(&op, until)
 		st.mu.Lock()
-		if q.unsent += cap(buf); len(buf) >= responseFrame && !st.mu.dead {
+		q.unsent += cap(buf)
+		if len(buf) >= responseFrame && !st.mu.dead {
 			q.large++
 			srv.pages.Add(1)
 		}
-		if st.mu.done = append(st.mu.done, finished{slot: id, encoded: buf, took: took}); len(st.mu.done) == 1 {
+		st.mu.done = append(st.mu.done, finished{slot: id, encoded: buf, took: took})
+		if len(st.mu.done) == 1 {
 			ctxutil.Poke(st.wake)
 		}
 	}
