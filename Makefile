@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged bench-aged-quick bench-large bench-release bench-secure bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged bench-aged-quick bench-large bench-release bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -176,7 +176,3 @@ bench-sdk: ## the packages for Python and Node.js beside bare gRPC, and beside e
 	$(BUILD_AS_RELEASED)
 	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
 	SDK_BIN=$(CURDIR)/build $(WITH_PACKAGES) python sdk/bench/run.py $(ARGS)
-
-bench-secure: ## updates and gets with TLS and an access document beside a plain cluster; about 10 minutes
-	$(BUILD_AS_RELEASED)
-	cd bench/peers && go run . builds --secure --old ../../build/shardd --new ../../build/shardd $(ARGS)

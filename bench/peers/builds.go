@@ -30,7 +30,6 @@ type buildsConfig struct {
 	Only     []string
 	Flags    []string
 	Own      [2][]string // flags of the old and of the new side alone
-	Secure   bool
 	Profiles string
 	Work     string
 }
@@ -61,7 +60,6 @@ func buildsCommand() *cobra.Command {
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start for both; repeatable")
 	f.StringArrayVar(&cfg.Own[0], "old-flag", nil, "a further flag of shardd start for --old alone; repeatable")
 	f.StringArrayVar(&cfg.Own[1], "new-flag", nil, "a further flag of shardd start for --new alone; repeatable")
-	f.BoolVar(&cfg.Secure, "secure", false, "give the --new cluster TLS and an access document")
 	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the --new nodes, taken in one further turn of each cell")
 	f.StringSliceVar(&cfg.Only, "only", []string{"update-c256", "c-c256", "update-c64", "c-c64", "update-c1", "c-c1"},
 		"the cells to measure")
@@ -79,9 +77,6 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 		return err
 	}
 	if cfg.Profiles != "" {
-		if cfg.Secure {
-			return errors.New("--profiles cannot be used with --secure, because profiles are fetched without TLS")
-		}
 		cfg.Own[1] = append(cfg.Own[1], "--pprof")
 	}
 	sizes := config{Records: cfg.Records, Duration: cfg.Turn, Warmup: cfg.Turn / 6, Only: cfg.Only}
@@ -92,11 +87,6 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 	var pair [2]*system
 	for i, binary := range []string{cfg.Old, cfg.New} {
 		cluster := sharddCluster{binary: binary, dir: filepath.Join(work, fmt.Sprint(i)), flags: slices.Concat(cfg.Flags, cfg.Own[i])}
-		if cfg.Secure && i == 1 {
-			if cluster.secure, err = newCredentials(cluster.dir); err != nil {
-				return err
-			}
-		}
 		if pair[i], err = cluster.startLoaded(ctx, cfg.Shards, load); err != nil {
 			return fmt.Errorf("%s: %w", binary, err)
 		}

@@ -24,7 +24,6 @@ type sharddCluster struct {
 	flags  []string
 	etcd   []string // the address of each node's etcd port, if they have one
 	env    []string // added to the environment of the nodes
-	secure *credentials
 }
 
 // startOver starts the nodes with so many shards over the records of a workload.
@@ -65,11 +64,11 @@ func (c sharddCluster) start(ctx context.Context) (_ *system, err error) {
 		if c.etcd != nil {
 			args = append(args, "--etcd-listen", c.etcd[i])
 		}
-		if err := s.start(data+".log", c.binary, slices.Concat(args, c.flags, c.secure.flags(i))...); err != nil {
+		if err := s.start(data+".log", c.binary, slices.Concat(args, c.flags)...); err != nil {
 			return nil, errors.Join(err, s.close())
 		}
 	}
-	if s.admin, err = admin.Open(s.endpoints, c.secure.admin()...); err != nil {
+	if s.admin, err = admin.Open(s.endpoints); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
 	s.closers = append(s.closers, s.admin.Close)
@@ -88,10 +87,7 @@ func (c sharddCluster) start(ctx context.Context) (_ *system, err error) {
 	}); err != nil {
 		return nil, err
 	}
-	if err := c.secure.grant(ctx, s, s.admin); err != nil {
-		return nil, err
-	}
-	if s.shardd, err = client.Open(ctx, s.endpoints, c.secure.client()...); err != nil {
+	if s.shardd, err = client.Open(ctx, s.endpoints); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
 	s.closers = append(s.closers, s.shardd.Close)
