@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged bench-aged-quick bench-large bench-release bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged-quick bench-large bench-release bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -124,20 +124,13 @@ bench-large: ## a random load of a store scaled down from 1 TiB, fast writes to 
 	go test ./engine -run NONE -bench 'TerabyteLoad|FastFollower|ManySnapshots' -benchtime 1x -timeout 2h $(ARGS)
 
 RELEASE = $(shell head -n 1 api/released.txt)
-define BUILD_LAST_RELEASE
+
+bench-release: ## updates and gets beside the last release, both clusters up and loaded in turns; about 15 minutes
 	rm -rf build/release && mkdir -p build/release/src
 	git archive $(RELEASE) | tar -x -C build/release/src
 	cd build/release/src && CGO_ENABLED=0 go build -buildvcs=false -pgo="$$(ls cmd/shardd/*.pgo)" -o .. ./cmd/shardd
-endef
-
-bench-release: ## updates and gets beside the last release, both clusters up and loaded in turns; about 15 minutes
-	$(BUILD_LAST_RELEASE)
 	$(BUILD_AS_RELEASED)
 	cd bench/peers && go run . builds --old ../../build/release/shardd --new ../../build/shardd $(ARGS)
-
-bench-aged: ## an overwritten store beside the last release and etcd, into build/aged; takes hours and 30 GiB of disk, and can be resumed
-	$(BUILD_LAST_RELEASE)
-	cd bench/peers && go run . aged --baseline ../../build/release/shardd $(ARGS)
 
 bench-aged-quick: ## file reads and bytes for each operation on one overwritten store that is scaled down; about a minute
 	go test ./engine -run NONE -bench AgedStore -benchtime 1x $(ARGS)

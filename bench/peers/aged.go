@@ -4,157 +4,169 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
-	"reflect"
-	"slices"
-	"strings"
+	"strconv"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/sysinfo"
 )
 
-// A store that has been overwritten for a long time. One run (aged_run.go) takes a new cluster through all phases. The systems take
-// turns, and only one runs at a time. Each finished run is saved in --dir, and is not repeated by a later call.
+// A store that has been overwritten for a long time. A run loads a new cluster, makes uniform updates at full load, and measures
+// reads right after them. bench/publish/pages.tmpl describes this load.
 
-// agedLoad is what a run does. Only runs of the same load are compared.
-type agedLoad struct {
-	GB         float64       `json:"gb"`
-	MostRows   int           `json:"most_rows"`
-	Nodes      int           `json:"nodes"`
-	Shards     int           `json:"shards"`
-	Clients    int           `json:"clients"`
-	Overwrites float64       `json:"overwrites"`
-	Updates    time.Duration `json:"updates_ns"`
-	Interval   time.Duration `json:"interval_ns"`
-	Mixed      time.Duration `json:"mixed_ns"`
-	Rest       time.Duration `json:"rest_ns"`
-	Flags      []string      `json:"shardd_flags"`
+const (
+	agedValueBytes = 1000
+	agedShards     = 16
+	agedClients    = 256
+)
+
+// agedRun is one cluster's way through the phases.
+type agedRun struct {
+	Version  string          `json:"version"`
+	GB       float64         `json:"gb"`
+	Updates  time.Duration   `json:"updates_ns"`
+	Interval time.Duration   `json:"interval_ns"`
+	Machine  sysinfo.Machine `json:"machine"`
+	Samples  []agedSample    `json:"samples"`
+
+	cluster *system
+	data    string // the directory of the servers' data directories
 }
 
-type agedConfig struct {
-	agedLoad
-	Programs                programs
-	Dir, Baseline, Profiles string
-	Systems                 []string
-	ValueBytes              []int
-	Repeats                 int
+// agedSample is one interval of a phase.
+type agedSample struct {
+	Phase   string  `json:"phase"`
+	Seconds float64 `json:"seconds"`
+	Ops     float64 `json:"ops"`
+	Errors  float64 `json:"errors"`
+	P99     float64 `json:"p99_ms"`
+	CPU     float64 `json:"cpu_seconds"` // summed over the servers
+	Disk    float64 `json:"largest_directory_bytes"`
 }
-
-func agedSystems() []string { return []string{"shardd", "baseline", "etcd"} }
 
 func agedCommand() *cobra.Command {
-	cfg := agedConfig{}
-	c := &cobra.Command{Use: "aged", Short: "A store that is overwritten again and again, beside another build and etcd", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return runAged(cmd.Context(), cfg) }}
+	var run agedRun
+	var servers programs
+	var dir string
+	c := &cobra.Command{Use: "aged", Short: "A store that is overwritten again and again", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if run.GB <= 0 || run.Updates <= 0 || run.Interval <= 0 {
+				return errors.New("--gb, --updates and --interval must be above 0")
+			}
+			if err := os.MkdirAll(dir, 0o755); err != nil {
+				return err
+			}
+			return servers.withShardd(cmd.Context(), dir, func(binary, work string) error {
+				run.Version, run.Machine = servers.revision(cmd.Context(), binary), sysinfo.DescribeMachine()
+				if err := run.measure(cmd.Context(), binary, work); err != nil {
+					return err
+				}
+				return writeFigures(dir, []agedRun{run})
+			})
+		}}
 	f := c.Flags()
-	f.StringVar(&cfg.Dir, "dir", "../../build/aged", "directory for the results and the servers' data; finished runs in it are not repeated")
-	f.StringSliceVar(&cfg.Systems, "systems", agedSystems(), "the systems to measure")
-	f.StringVar(&cfg.Baseline, "baseline", "", "the shardd binary of the system baseline")
-	f.IntSliceVar(&cfg.ValueBytes, "value-bytes", []int{1000, 100, 16000}, "sizes of values")
-	f.IntVar(&cfg.Repeats, "repeats", 3, "runs of each system with each size")
-	f.Float64Var(&cfg.GB, "gb", 2, "GB of values")
-	f.IntVar(&cfg.MostRows, "most-rows", 8_000_000, "limit on the number of rows, which --gb would exceed with small values")
-	f.IntVar(&cfg.Nodes, "nodes", 3, "nodes of Shardd; etcd always has three")
-	f.IntVar(&cfg.Shards, "shards", 16, "shards at the start")
-	f.IntVar(&cfg.Clients, "clients", 256, "concurrent clients")
-	f.Float64Var(&cfg.Overwrites, "overwrites", 3, "least number of uniform updates for each row")
-	f.DurationVar(&cfg.Updates, "updates", 0, "least time of the updates at full load, such as 1h")
-	f.DurationVar(&cfg.Interval, "interval", 10*time.Second, "time of one sample, and of each read load without updates")
-	f.DurationVar(&cfg.Mixed, "mixed", 30*time.Second, "time of each workload beside updates at half their peak rate; 0 skips them")
-	f.DurationVar(&cfg.Rest, "rest", 100*time.Second, "idle time before the last read loads; 0 skips them")
-	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, for both builds; repeatable")
-	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the last sample of each phase")
-	f.StringVar(&cfg.Programs.Bin, "bin", "", "directory with etcd's server binary (default: build it)")
-	cfg.Programs.sharddFlag(c)
+	f.StringVar(&dir, "dir", "../../build/aged", "directory for the results and the servers' data")
+	f.Float64Var(&run.GB, "gb", 2, "GB of values")
+	f.DurationVar(&run.Updates, "updates", 10*time.Minute, "time of the updates")
+	f.DurationVar(&run.Interval, "interval", 10*time.Second, "time of one sample of the updates, and of each read load")
+	servers.sharddFlag(c)
 	return c
 }
 
-func runAged(ctx context.Context, cfg agedConfig) error {
-	if err := checkNames("--systems", cfg.Systems, agedSystems()); err != nil {
-		return err
-	}
-	switch {
-	case slices.Contains(cfg.Systems, "baseline") && cfg.Baseline == "":
-		return errors.New("name the other build with --baseline, or leave baseline out of --systems")
-	case min(cfg.Repeats, cfg.MostRows, cfg.Nodes, cfg.Clients) < 1 || cfg.GB <= 0 || cfg.Interval <= 0 || slices.Min(cfg.ValueBytes) < 100:
-		return errors.New("--repeats, --most-rows, --nodes, --clients, --gb and --interval must be above 0, and --value-bytes at least 100")
-	}
-	if err := os.MkdirAll(cfg.Dir, 0o755); err != nil {
-		return err
-	}
-	var runs []*agedRun
-	for _, size := range cfg.ValueBytes {
-		for repeat := range cfg.Repeats {
-			for _, name := range cfg.Systems {
-				path := filepath.Join(cfg.Dir, fmt.Sprintf("%s-%d-%d.json", name, size, repeat+1))
-				run, err := cfg.loadOrMeasure(ctx, path, name, size)
-				if err != nil {
-					return fmt.Errorf("%s with values of %d bytes: %w", name, size, err)
-				}
-				runs = append(runs, run)
-			}
-		}
-	}
-	return writeResults(cfg.Dir, runs, agedTable(cfg, runs))
+// records describes the rows in the terms of the command big, whose loader and workloads a run uses.
+func (r *agedRun) records() bigConfig {
+	rows := int(r.GB*1e9) / agedValueBytes
+	return bigConfig{GiB: float64(rows*agedValueBytes-1) / (1 << 30), RecordBytes: agedValueBytes, Shards: agedShards}
 }
 
-// loadOrMeasure returns the run that is saved at path, and makes it first if there is none.
-func (c agedConfig) loadOrMeasure(ctx context.Context, path, name string, valueBytes int) (*agedRun, error) {
-	run := &agedRun{}
-	switch found, err := harness.ReadJSON(path, run); {
-	case err != nil:
-		return nil, err
-	case found && !reflect.DeepEqual(run.Load, c.agedLoad):
-		return nil, fmt.Errorf("%s is a run of another load: choose another --dir", path)
-	case found:
-		return run, nil
+func (r *agedRun) measure(ctx context.Context, binary, dir string) (err error) {
+	r.data = filepath.Join(dir, "data")
+	data := &bigData{system: "shardd", dir: r.data}
+	if r.cluster, err = data.start(ctx, r.records(), binary); err != nil {
+		return err
 	}
-	run = &agedRun{System: name, ValueBytes: valueBytes, Load: c.agedLoad, Machine: sysinfo.DescribeMachine()}
-	if err := inScratch(c.Dir, func(dir string) error { return run.measure(ctx, c, dir) }); err != nil {
-		return nil, err
+	defer func() { err = errors.Join(err, r.cluster.close()) }()
+	if err := data.load(ctx, r.records(), r.cluster); err != nil {
+		return fmt.Errorf("load: %w", err)
 	}
-	return run, harness.WriteJSON(path, run)
-}
-
-func agedTable(cfg agedConfig, all []*agedRun) string {
-	var phases, whole strings.Builder
-	phases.WriteString("| values | system | phase | ops/s | updates/s beside | p99 ms | longest ms | CPU us/op | " +
-		"disk KiB read/op | written/op | errors |\n|--:|---|---|--:|--:|--:|--:|--:|--:|--:|--:|\n")
-	whole.WriteString("| values | system | largest directory, of the live rows | updates/s in their last sixth | " +
-		"slowest sample of updates, of the median | largest memory MiB | times a node was taken for slow |\n|--:|---|--:|--:|--:|--:|--:|\n")
-	for _, size := range cfg.ValueBytes {
-		for _, name := range cfg.Systems {
-			runs := slices.DeleteFunc(slices.Clone(all), func(r *agedRun) bool { return r.System != name || r.ValueBytes != size })
-			over := func(figure func(*agedRun) float64) float64 { return median(values(runs, figure)) }
-			for _, phase := range runs[0].phases() {
-				of := func(figure func(agedSample) float64) float64 {
-					return over(func(r *agedRun) float64 { return figure(mergeSamples(r.samplesOf(phase))) })
-				}
-				perOp := func(figure func(agedSample) float64) float64 {
-					return of(func(s agedSample) float64 { return figure(s) / max(s.Ops+s.Beside, 1) })
-				}
-				fmt.Fprintf(&phases, "| %d | %s | %s | %.0f | %.0f | %.1f | %.0f | %.0f | %.1f | %.1f | %.0f |\n", size, name, phase,
-					of(agedSample.rate), of(func(s agedSample) float64 { return s.Beside / s.Seconds }),
-					of(func(s agedSample) float64 { return s.P99 }), of(func(s agedSample) float64 { return s.Longest }),
-					perOp(func(s agedSample) float64 { return s.CPU * 1e6 }), perOp(func(s agedSample) float64 { return s.Read / 1024 }),
-					perOp(func(s agedSample) float64 { return s.Written / 1024 }),
-					total(runs, func(r *agedRun) float64 { return mergeSamples(r.samplesOf(phase)).Errors }))
-			}
-			fmt.Fprintf(&whole, "| %d | %s %s | %.2f | %.0f | %.2f | %.0f | %.0f |\n", size, name, runs[0].Version,
-				over(func(r *agedRun) float64 { return mergeSamples(r.Samples).Disk / r.liveBytes() }),
-				over(func(r *agedRun) float64 { s := r.samplesOf(agedUpdates); return mergeSamples(s[len(s)*5/6:]).rate() }),
-				over(func(r *agedRun) float64 {
-					s := statOf(values(r.samplesOf(agedUpdates), agedSample.rate))
-					return s.Min / s.Median
-				}),
-				over(func(r *agedRun) float64 { return mergeSamples(r.Samples).Memory / (1 << 20) }),
-				total(runs, func(r *agedRun) float64 { return float64(len(r.Slow)) }))
+	for seconds := 0.0; seconds < r.Updates.Seconds(); {
+		s, err := r.sample(ctx, "updates", uniformUpdates)
+		if err != nil {
+			return err
+		}
+		if s.Ops == 0 {
+			return errors.New("no update has succeeded for a whole interval")
+		}
+		seconds += s.Seconds
+	}
+	for _, reads := range []string{"c", "c-uniform", "e"} {
+		if _, err := r.sample(ctx, reads+" right after", reads); err != nil {
+			return err
 		}
 	}
-	return fmt.Sprintf("Medians of %d runs; errors and slow nodes are totals. The p99 is that of the worst sample of %s. Costs are summed "+
-		"over the servers, and sizes are of one server.\n\n%s\n%s", cfg.Repeats, cfg.Interval, &phases, &whole)
+	return nil
+}
+
+// sample runs a workload for one interval, and records the result.
+func (r *agedRun) sample(ctx context.Context, phase, workload string) (s agedSample, err error) {
+	before, _, err := r.cluster.use()
+	if err != nil {
+		return s, err
+	}
+	var monitor sync.WaitGroup
+	running, stop := context.WithCancel(ctx)
+	monitor.Go(func() {
+		for more := true; more; more = ctxutil.Sleep(running, r.Interval/10) {
+			s.Disk = max(s.Disk, largestDirectory(r.data))
+		}
+	})
+	report, err := r.drive(ctx, workload)
+	stop()
+	monitor.Wait()
+	after, _, useErr := r.cluster.use()
+	if err := errors.Join(err, useErr); err != nil {
+		return s, fmt.Errorf("%s: %w", phase, err)
+	}
+	s.Phase, s.Seconds, s.CPU = phase, report.Seconds, (after - before).Seconds()
+	s.Ops, s.Errors, s.P99 = float64(report.Total.Count), float64(report.Total.ErrorCount), report.Total.Latency.P99/1000
+	r.Samples = append(r.Samples, s)
+	fmt.Printf("%-24s %6.0f/s, p99 %4.0f ms, CPU %4.1f s, disk %.2f GB\n", phase, s.Ops/s.Seconds, s.P99, s.CPU, s.Disk/1e9)
+	return s, nil
+}
+
+// drive runs a workload at full load for one interval.
+func (r *agedRun) drive(ctx context.Context, workload string) (*ycsb.Report, error) {
+	p, err := r.records().properties(workload, agedClients, r.Interval)
+	if err != nil {
+		return nil, err
+	}
+	p["seed"] = strconv.FormatInt(time.Now().UnixNano(), 10)
+	db, err := r.cluster.db(p)
+	if err != nil {
+		return nil, err
+	}
+	return ycsb.Run(ctx, ycsb.Config{DB: db, Name: workload, Properties: p})
+}
+
+// largestDirectory returns the size of the largest directory in dir. It ignores errors, because files come and go.
+func largestDirectory(dir string) (largest float64) {
+	entries, _ := os.ReadDir(dir)
+	for _, server := range entries {
+		var size float64
+		_ = filepath.Walk(filepath.Join(dir, server.Name()), func(_ string, info fs.FileInfo, err error) error {
+			if err == nil {
+				size += float64(info.Size())
+			}
+			return nil
+		})
+		largest = max(largest, size)
+	}
+	return largest
 }

@@ -22,7 +22,6 @@ import (
 type buildsConfig struct {
 	Old, New string
 	Both     string
-	Dir      string
 	Records  int
 	Shards   int
 	Turns    int
@@ -32,14 +31,6 @@ type buildsConfig struct {
 	Own      [2][]string // flags of the old and of the new side alone
 	Profiles string
 	Work     string
-}
-
-// buildsRow is one cell of the new side, divided by that of the old side.
-type buildsRow struct {
-	Cell    string          `json:"cell"`
-	Machine sysinfo.Machine `json:"machine"`
-	Rate    stat            `json:"throughput_ratio"`
-	CPU     stat            `json:"cpu_ratio"`
 }
 
 func buildsCommand() *cobra.Command {
@@ -52,7 +43,6 @@ func buildsCommand() *cobra.Command {
 	f.StringVar(&cfg.Old, "old", "", "the baseline shardd binary")
 	f.StringVar(&cfg.New, "new", "", "the shardd binary to compare with the baseline")
 	f.StringVar(&cfg.Both, "shardd", "", "the default of --old and --new, to compare two settings")
-	f.StringVar(&cfg.Dir, "dir", "", "directory for results.json (default: only print the results)")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
 	f.IntVar(&cfg.Shards, "shards", 16, "number of shards")
 	f.IntVar(&cfg.Turns, "turns", 20, "turns of each build in each cell")
@@ -96,16 +86,13 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 	fmt.Println("| cell | old ops/s | new ops/s | ratio (half of the pairs lie within) | server CPU us/op old / new | " +
 		"p50 ms old / new | p99 ms old / new | memory MiB old / new |")
 	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|")
-	var rows []buildsRow
 	for _, spec := range cells {
 		if !sizes.wants(spec) {
 			continue
 		}
-		row, err := compareBuilds(ctx, pair, spec, sizes, cfg.Turns)
-		if err != nil {
+		if err := compareBuilds(ctx, pair, spec, sizes, cfg.Turns); err != nil {
 			return fmt.Errorf("cell %s: %w", spec, err)
 		}
-		rows = append(rows, row)
 		if cfg.Profiles == "" {
 			continue
 		}
@@ -113,10 +100,7 @@ func runBuilds(ctx context.Context, cfg buildsConfig, work string) (err error) {
 			return fmt.Errorf("profile of cell %s: %w", spec, err)
 		}
 	}
-	if cfg.Dir == "" {
-		return nil
-	}
-	return writeFigures(cfg.Dir, rows)
+	return nil
 }
 
 // profileCell runs one turn of a cell, and writes a CPU profile of each node to dir.
@@ -131,11 +115,11 @@ func profileCell(ctx context.Context, s *system, spec cellSpec, sizes config, di
 	return errors.Join(err, <-profiled)
 }
 
-// compareBuilds measures one cell of both builds, in turns.
-func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes config, turns int) (buildsRow, error) {
+// compareBuilds measures one cell of both builds in turns, and prints its row.
+func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes config, turns int) error {
 	cells, err := inTurns(ctx, pair[:], spec, sizes, turns)
 	if err != nil {
-		return buildsRow{}, err
+		return err
 	}
 	ratios := make([]float64, turns)
 	for i := range ratios {
@@ -147,6 +131,5 @@ func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes co
 		a.OpsPerSec.Median, b.OpsPerSec.Median, statOf(ratios).Median, ratios[len(ratios)/4], ratios[len(ratios)*3/4],
 		a.ServerCPU.Median, b.ServerCPU.Median, a.P50.Median/1000, b.P50.Median/1000, a.P99.Median/1000, b.P99.Median/1000,
 		a.RSSMiB.Median, b.RSSMiB.Median)
-	return buildsRow{Cell: spec.String(), Machine: sysinfo.DescribeMachine(), Rate: ratio(cells[0], cells[1], throughput),
-		CPU: ratio(cells[0], cells[1], func(c cell) float64 { return c.ServerCPU })}, nil
+	return nil
 }

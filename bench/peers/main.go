@@ -5,7 +5,7 @@
 //	peers run --dir DIR            YCSB on all systems, then table.md and results.json in DIR
 //	peers shards                   updates per second with 16, 1,024 and 8,192 shards, in turns with etcd
 //	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
-//	peers aged --dir DIR           rates and costs of a store that is overwritten again and again, beside another build and etcd
+//	peers aged --dir DIR           rates and costs of a store that is overwritten again and again
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   CPU time of transactions across shards, beside etcd's STM
 //	peers features                 every feature through every interface, beside etcd

@@ -43,7 +43,7 @@ func parts() []part {
 		{name: "archive", minutes: 4, test: "TestFiguresOfArchive/(rate|failover)"},
 		{name: "backups", minutes: 1, test: "TestFiguresOfBackups"},
 		// The rate and the size of the store are steady after five minutes.
-		{name: "aged", minutes: 11, peers: "aged --systems shardd --value-bytes 1000 --repeats 1 --overwrites 0 --mixed 0 --rest 0",
+		{name: "aged", minutes: 11, peers: "aged",
 			full: "--gb 2 --interval 10s --updates 10m", smoke: "--gb 0.002 --interval 300ms --updates 2s"},
 	}
 }
