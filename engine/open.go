@@ -292,7 +292,8 @@ func (e *Engine) openDB() (err error) {
 	po.FS = fs
 	if !storefs.InMemory(e.opts.FS) {
 		// Below the guard, whose waits are not the disk's.
-		timed, closer := vfs.WithDiskHealthChecks(e.files, e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
+		const slow = 2 * time.Second // a write or sync that takes longer is reported
+		timed, closer := vfs.WithDiskHealthChecks(e.files, slow, nil, po.EventListener.DiskSlow)
 		po.FS = e.guard(timed)
 		e.fsClose = func() error { return errors.Join(e.witness.Close(), closer.Close()) }
 	}

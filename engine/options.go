@@ -74,8 +74,6 @@ type Options struct {
 	// ViewDiskBytes is the size of the replaced files at which the owner of a view ends it; default a quarter of the disk. Repacks
 	// stay below half of it.
 	ViewDiskBytes uint64
-	// DiskSlow is how long a write or sync may take before it is reported as slow; default 2 s. Not used in memory.
-	DiskSlow time.Duration
 	// ScrubInterval is the time in which all tables and blob files are read once to find damage; default 24 h. Negative: never.
 	ScrubInterval time.Duration
 
@@ -147,7 +145,6 @@ func (o Options) withDefaults() Options {
 	o.shrink = cmp.Or(o.shrink, 1)
 	o.OpenFiles = cmp.Or(o.OpenFiles, defaultOpenFiles)
 	o.ProbeInterval = cmp.Or(o.ProbeInterval, time.Second)
-	o.DiskSlow = cmp.Or(o.DiskSlow, 2*time.Second)
 	o.damageHold = cmp.Or(o.damageHold, damage.DefaultHold)
 	o.batchInstall = cmp.Or(o.batchInstall, snapshot.DefaultBatchBytes)
 	o.blockBytes = cmp.Or(o.blockBytes, 8<<10)

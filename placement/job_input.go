@@ -132,33 +132,24 @@ type JobInput struct {
 	Limits  Limits
 }
 
-// Limits are the time limits of a job. A zero field has its default, which is given in brackets.
+// Limits are the time limits of a job that tests shorten. A zero field has its default, which is given in brackets.
 type Limits struct {
-	// Stall is how long a step may make no progress (10 min). The time that the shard's data takes at StallRate (1
-	// MiB/s) is added.
-	Stall     time.Duration
-	StallRate uint64 // bytes per second
-	// Joint is how long a shard may stay in a joint configuration before the job transfers its leadership (5 s).
-	Joint time.Duration
-	// Down is how long a job may make no progress while its target is down, if the shard needs no repair (1 min).
-	Down time.Duration
-	// Disk is how long a job waits for a node that does not answer to delete its replica (30 s).
-	Disk time.Duration
+	// Stall is how long a step may make no progress (10 min). The time that the shard's data takes at stallRate is added.
+	Stall time.Duration
 	// Settle is how long a job that is being undone waits for a change that it may have begun (3 s).
 	Settle time.Duration
-	// Lag is the number of entries that a learner may lack when it becomes a voter (512).
-	Lag uint64
 }
 
+const (
+	stallRate     = 1 << 20          // bytes per second
+	jointLimit    = 5 * time.Second  // how long a shard may stay in a joint configuration before the job transfers its leadership
+	downLimit     = time.Minute      // how long a job may make no progress while its target is down, if the shard needs no repair
+	diskLimit     = 30 * time.Second // how long a job waits for a node that does not respond to delete its replica
+	maxLearnerLag = 512              // the number of entries that a learner may lack when it becomes a voter
+)
+
 func (l Limits) withDefaults() Limits {
-	l.Stall = cmp.Or(max(l.Stall, 0), 10*time.Minute)
-	l.StallRate = cmp.Or(l.StallRate, 1<<20)
-	l.Joint = cmp.Or(max(l.Joint, 0), 5*time.Second)
-	l.Down = cmp.Or(max(l.Down, 0), time.Minute)
-	l.Disk = cmp.Or(max(l.Disk, 0), 30*time.Second)
-	l.Settle = cmp.Or(max(l.Settle, 0), 3*time.Second)
-	l.Lag = cmp.Or(l.Lag, 512)
-	return l
+	return Limits{Stall: cmp.Or(l.Stall, 10*time.Minute), Settle: cmp.Or(l.Settle, 3*time.Second)}
 }
 
 // stuck returns how long a job at this point has made no progress.
@@ -173,7 +164,7 @@ func (w *JobInput) stall() time.Duration {
 			bytes = max(bytes, s.Total)
 		}
 	}
-	return w.Limits.Stall + time.Duration(bytes/w.Limits.StallRate)*time.Second
+	return w.Limits.Stall + time.Duration(bytes/stallRate)*time.Second
 }
 
 // VerifyProgress is the state of the comparison of one shard.

@@ -162,7 +162,7 @@ func (r *replicaChange) snapshot() *SnapshotStatus {
 func (r *replicaChange) lag() uint64 { return r.to.Last - min(r.to.Match, r.to.Last) }
 
 func (r *replicaChange) caughtUp() bool {
-	return r.to.Active && r.to.Match > 0 && r.to.PendingSnapshot == 0 && r.lag() <= r.w.Limits.Lag
+	return r.to.Active && r.to.Match > 0 && r.to.PendingSnapshot == 0 && r.lag() <= maxLearnerLag
 }
 
 // forward returns the next step towards the request.
@@ -228,7 +228,7 @@ func (r *replicaChange) forward() Action {
 		case DiskDown:
 			return r.end(at, JobDone, r.j.Spec.From.String()+" is down and will delete its replica when it restarts")
 		case DiskSilent:
-			if r.stuck >= r.w.Limits.Disk {
+			if r.stuck >= diskLimit {
 				return r.end(at, JobDone, r.j.Spec.From.String()+" is not responding and will delete its replica when it reconnects")
 			}
 			return r.wait(at, r.j.Spec.From.String()+" is not responding")
@@ -255,7 +255,7 @@ func (r *replicaChange) whyLost(phase int) string {
 	case r.adds && r.w.TargetFault != "":
 		return fmt.Sprintf("the replica of %s on %s stopped before it was ready (%s): check the health of %[2]s, or choose another node",
 			shard, to, r.w.TargetFault)
-	case r.adds && r.w.TargetDown && (r.w.VoterDown != 0 || r.j.Spec.Origin == OriginDriver || r.stuck >= r.w.Limits.Down):
+	case r.adds && r.w.TargetDown && (r.w.VoterDown != 0 || r.j.Spec.Origin == OriginDriver || r.stuck >= downLimit):
 		return fmt.Sprintf("%s went down before its replica of %s was ready: start %[1]s and try again, or choose another node",
 			to, shard)
 	case phase == phaseJoint && r.w.VoterDown != 0:
@@ -274,7 +274,7 @@ func (r *replicaChange) leave(at Progress) Action {
 		return r.wait(at, "too few voters are responding to leave the joint configuration")
 	}
 	// The present leader cannot finish the change. Another leader may.
-	if r.stuck >= 12*r.w.Limits.Joint {
+	if r.stuck >= 12*jointLimit {
 		return r.moveLeader(at, "the leader is stuck in the joint configuration")
 	}
 	return r.wait(at, "")
@@ -282,7 +282,7 @@ func (r *replicaChange) leave(at Progress) Action {
 
 // moveLeader transfers the leadership to the best voter that stays. Before that it gives the shard time to do so by itself.
 func (r *replicaChange) moveLeader(at Progress, why string) Action {
-	if r.stuck < r.w.Limits.Joint {
+	if r.stuck < jointLimit {
 		return r.wait(at, why)
 	}
 	var best ReplicaStatus
@@ -341,7 +341,7 @@ func (r *replicaChange) undo() Action {
 		}
 	case phaseUndo + phaseGone:
 		unknown := r.w.Disk == DiskUnknown || r.w.Disk == DiskSilent // a node that is down deletes the learner when it restarts
-		if r.w.Disk == DiskHolds && !over || unknown && r.stuck < r.w.Limits.Disk {
+		if r.w.Disk == DiskHolds && !over || unknown && r.stuck < diskLimit {
 			return r.wait(at, "waiting for the learner to be deleted from "+r.j.Spec.To.String())
 		}
 	}

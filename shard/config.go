@@ -88,9 +88,8 @@ type Config struct {
 	Governor *governor.Governor
 
 	// Indexes asks leaders on other stores for read indexes. Without it this store serves reads only of shards that it
-	// leads. IndexTimeout bounds one such request, 1 s.
-	Indexes      IndexAsker
-	IndexTimeout time.Duration
+	// leads.
+	Indexes IndexAsker
 
 	// Snapshots sends snapshots to followers that the log cannot feed. Without it none are sent.
 	Snapshots Snapshots
@@ -150,9 +149,6 @@ type Config struct {
 	EntryBytes int
 	PassBytes  int
 
-	// ScanRows and ScanBytes bound a page of a scan if the client does not: 1000 rows, 64 KiB.
-	ScanRows  int
-	ScanBytes int
 	// ScanWork bounds how long a scan works before other requests have their turn, however many deleted rows it has to
 	// skip: 65,536 entries, 20 ms.
 	ScanWork engine.Work
@@ -260,13 +256,10 @@ func (c Config) withDefaults() Config {
 	orElse(&c.MaxInflightMsgs, 128)
 	orElse(&c.EntryBytes, 512<<10)
 	orElse(&c.PassBytes, 8<<20)
-	orElse(&c.ScanRows, 1000)
-	orElse(&c.ScanBytes, 64<<10)
 	orElse(&c.ScanWork.Keys, 64<<10)
 	orElse(&c.ScanWork.Time, 20*time.Millisecond)
 	orElse(&c.RequestTimeout, 10*time.Second)
 	orElse(&c.MergeTimeout, 10*time.Second)
-	orElse(&c.IndexTimeout, time.Second)
 	orElse(&c.WatchHistoryBytes, 64<<20)
 	orElse(&c.CommitNotice, 250*time.Millisecond)
 	c.Limits = c.Limits.withDefaults()

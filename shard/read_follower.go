@@ -68,6 +68,9 @@ type confirmation struct {
 // indexPause is for how long no request is sent ahead of need after one has failed.
 const indexPause = 100 * time.Millisecond
 
+// indexTimeout bounds one request to another store.
+const indexTimeout = time.Second
+
 // within reports whether an age by one clock is at most d by any other clock. The rates of two clocks differ by up to 5
 // %, the bound on which leases rest too.
 func within(age, d time.Duration) bool { return age <= d-d/20 }
@@ -215,7 +218,7 @@ func (k *asks) sendTo(to base.StoreID, q *ask) {
 	s := k.store
 	r := q.r
 	k.add(q)
-	s.cfg.Indexes.AskIndex(to, r.shard, r.desc.Load().Start, s.cfg.IndexTimeout, func(resp wire.Response, err error) {
+	s.cfg.Indexes.AskIndex(to, r.shard, r.desc.Load().Start, indexTimeout, func(resp wire.Response, err error) {
 		k.drop(q)
 		lead := base.StoreID(resp.Arg)
 		if err == nil && resp.Code == wire.NotLeader && lead != 0 && lead != s.cfg.Store && lead != to && !q.hinted {
@@ -341,7 +344,7 @@ func (k *asks) tick() {
 	var waiting []*replica
 	k.mu.Lock()
 	for q := range k.mu.open {
-		if now-q.at >= s.cfg.IndexTimeout {
+		if now-q.at >= indexTimeout {
 			late = append(late, q)
 			delete(k.mu.open, q)
 		}

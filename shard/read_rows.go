@@ -22,6 +22,9 @@ import (
 // maxScanBytes is the most that a client may ask for in one page, keys and values.
 const maxScanBytes = 4 << 20
 
+// These bound a page if the client does not.
+const defaultScanRows, defaultScanBytes = 1000, 64 << 10
+
 // Read appends the whole encoded response of a Get or Scan to buf. It reads what is applied here. For a linearizable
 // read, ReadIndex must have completed with OK before. After a response with wire.FlagLocked, AwaitLocks says when to
 // read again. A page that has reached the limit of its work may have no rows, and names the key at which to continue.
@@ -373,8 +376,9 @@ type cursor interface {
 func (s *Store) readPage(op *wire.Op, it cursor, f *found) {
 	rows, size := wire.SplitScanArg(op.Arg)
 	page := pageBounds{
-		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,
-		due: dueRows{clock: s.clock},
+		rows: cmp.Or(int(rows), defaultScanRows), size: cmp.Or(int(min(size, maxScanBytes)), defaultScanBytes),
+		keysOnly: op.Flags&wire.FlagKeysOnly != 0,
+		due:      dueRows{clock: s.clock},
 	}
 	out, more, next, err := page.rowsOf(op, it, f.out)
 	f.out, f.newest, f.due = append(out, next...), page.newest, page.due
@@ -401,12 +405,6 @@ func (f *found) span(op *wire.Op) wire.Span {
 		return wire.Span{Start: last.Key, End: op.Value}
 	}
 	return wire.Span{Start: op.Key, End: wire.SpanOf(last.Key).End}
-}
-
-func (s *Store) pageRows(asked uint32) int { return cmp.Or(int(asked), s.cfg.ScanRows) }
-
-func (s *Store) pageBytes(asked uint32) int {
-	return cmp.Or(int(min(asked, maxScanBytes)), s.cfg.ScanBytes)
 }
 
 // rowsOf encodes one page. more reports whether a limit has ended it. If that was the limit of its work, next is the key at which to go on.

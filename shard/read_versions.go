@@ -89,7 +89,7 @@ func (s *Store) confirmVersion(op *wire.Op, done waiterFunc) {
 		done(future)
 		return
 	}
-	asker.AskTimestamp(issuer, s.cfg.IndexTimeout, func(resp wire.Response, err error) {
+	asker.AskTimestamp(issuer, indexTimeout, func(resp wire.Response, err error) {
 		switch t, ok := wire.NodeTimeOf(&resp); {
 		case err != nil || !ok:
 			done(textResponse(wire.Unavailable, fmt.Sprintf("version %d is far ahead of this node's clock, and %s does not confirm it", version, issuer)))

@@ -226,7 +226,7 @@ func (r *round) newGatherer() gatherer {
 	g.leaderTolerance = r.tolerance(total, len(leading))
 	for i := range measures {
 		_, hi := measures[i].meanAndMax(leading)
-		g.busy = g.busy || hi > measures[i].floor(r.cfg)
+		g.busy = g.busy || hi > measures[i].least
 	}
 	return g
 }

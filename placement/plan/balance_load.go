@@ -13,19 +13,16 @@ type measure struct {
 	text  func(sum int64) string
 	of    func(Load) int64
 	sum   func(*LoadSum) int64
-	floor func(*Config) int64 // a store with less is never too busy
+	least int64 // a store with less is never too busy
 }
 
 var measures = [...]measure{
 	{func(n int64) string { return fmt.Sprintf("%d requests per second", n) },
-		func(l Load) int64 { return int64(l.Requests()) }, func(s *LoadSum) int64 { return s.Requests },
-		func(c *Config) int64 { return int64(c.HotFloor) }},
+		func(l Load) int64 { return int64(l.Requests()) }, func(s *LoadSum) int64 { return s.Requests }, minHotRequests},
 	{func(n int64) string { return formatBytes(uint64(max(n, 0))) + " per second" },
-		func(l Load) int64 { return int64(l.Bytes()) }, func(s *LoadSum) int64 { return s.Bytes },
-		func(c *Config) int64 { return int64(c.HotFloor) << 12 }},
+		func(l Load) int64 { return int64(l.Bytes()) }, func(s *LoadSum) int64 { return s.Bytes }, minHotRequests << 12},
 	{func(micros int64) string { return fmt.Sprintf("%d %% CPU", micros/10_000) },
-		func(l Load) int64 { return int64(l.CPUMicros) }, func(s *LoadSum) int64 { return s.CPUMicros },
-		func(c *Config) int64 { return int64(c.HotFloor) * 100 }},
+		func(l Load) int64 { return int64(l.CPUMicros) }, func(s *LoadSum) int64 { return s.CPUMicros }, minHotRequests * 100},
 }
 
 // balanceLoad moves the leadership of busy shards off the busiest store and keeps the numbers of leaders even. If the
@@ -42,11 +39,11 @@ func (r *round) balanceLoad() {
 		return
 	}
 	var worst *measure
-	ratio := 1 + float64(r.cfg.HotTolerancePercent)/100
+	ratio := hotRatio
 	for i := range measures {
 		m := &measures[i]
 		mean, hi := m.meanAndMax(eligible)
-		if hi > m.floor(r.cfg) && mean > 0 && float64(hi)/mean > ratio {
+		if hi > m.least && mean > 0 && float64(hi)/mean > ratio {
 			worst, ratio = m, float64(hi)/mean
 		}
 	}
@@ -66,7 +63,7 @@ func (r *round) balanceLoad() {
 		least = 1 // a large store may be busy only because it has many shards
 	}
 	for _, sh := range from.shards {
-		if sh.Leader == from.ID && worst.of(sh.Load) >= least && r.v.now-sh.Led >= r.cfg.Cooldown && r.mayMoveLeader(sh, from) {
+		if sh.Leader == from.ID && worst.of(sh.Load) >= least && r.v.now-sh.Led >= leaderCooldown && r.mayMoveLeader(sh, from) {
 			hot = append(hot, sh)
 		}
 	}
@@ -110,7 +107,7 @@ func (r *round) evensLoad(m *measure, load Load, from, to *projectedStore, eligi
 		}
 		mean, _ := o.meanAndMax(eligible)
 		after := o.sum(&to.load) + o.of(load)
-		if after > o.floor(r.cfg) && float64(after) > mean*(1+float64(r.cfg.HotTolerancePercent)/100) {
+		if after > o.least && float64(after) > mean*hotRatio {
 			return false
 		}
 	}
@@ -190,7 +187,7 @@ func (r *round) findReturn(s *search, m *measure, busy *Shard, from, to *project
 	s.eachShard(to, func(sh *Shard) bool {
 		p := sh.ListedOn(to.ID)
 		leads := sh.Leader == to.ID
-		if p == nil || leads == followers || leads && 2*m.of(sh.Load) > m.of(busy.Load) || r.v.now-sh.Led < r.cfg.Cooldown {
+		if p == nil || leads == followers || leads && 2*m.of(sh.Load) > m.of(busy.Load) || r.v.now-sh.Led < leaderCooldown {
 			return true
 		}
 		if (best == nil || r.gain(sh, to, from) > r.gain(best, to, from)) && r.movable(sh) && r.mayReceive(sh, p, from) {
@@ -205,11 +202,11 @@ func (r *round) findReturn(s *search, m *measure, busy *Shard, from, to *project
 func (r *round) overloads(load Load, to *projectedStore) bool {
 	for i := range measures {
 		m := &measures[i]
-		if after := m.sum(&to.load) + m.of(load); m.of(load) > 0 && after > m.floor(r.cfg) {
+		if after := m.sum(&to.load) + m.of(load); m.of(load) > 0 && after > m.least {
 			if r.leading == nil {
 				r.leading = r.eligibleToLead()
 			}
-			if mean, _ := m.meanAndMax(r.leading); float64(after) > mean*(1+float64(r.cfg.HotTolerancePercent)/100) {
+			if mean, _ := m.meanAndMax(r.leading); float64(after) > mean*hotRatio {
 				return true
 			}
 		}
@@ -228,7 +225,7 @@ func (r *round) swap(m *measure, sh *Shard, from, to, giver *projectedStore) boo
 		if r.swaps++; r.swaps > 10*r.cfg.ScanPerRound {
 			return false
 		}
-		if !r.mayMoveLeader(back, giver) || 2*m.of(back.Load) > m.of(sh.Load) || r.v.now-back.Led < r.cfg.Cooldown {
+		if !r.mayMoveLeader(back, giver) || 2*m.of(back.Load) > m.of(sh.Load) || r.v.now-back.Led < leaderCooldown {
 			continue
 		}
 		if p := back.ListedOn(from.ID); p == nil || !r.mayTakeOver(back, p) || !r.swapEvensLoad(m, sh, back, from, to, giver) {

@@ -39,9 +39,9 @@ import (
 // tolerance returns the difference between stores that balance accepts.
 func (r *round) tolerance(total, stores int) int {
 	if stores == 0 {
-		return r.cfg.Tolerance
+		return minTolerance
 	}
-	return max(r.cfg.Tolerance, total/stores*r.cfg.TolerancePercent/100)
+	return max(minTolerance, total/stores*tolerancePercent/100)
 }
 
 // eligible returns the stores that may get replicas from balance. The size of the shard and the limits on snapshots
@@ -81,7 +81,7 @@ type fillRange struct{ last, next, tolerance int }
 
 func (r *round) fillRange(stores []*projectedStore) fillRange {
 	if len(stores) == 0 {
-		return fillRange{next: copyset.Unit, tolerance: r.cfg.Tolerance}
+		return fillRange{next: copyset.Unit, tolerance: minTolerance}
 	}
 	f, total := fillRange{last: math.MinInt, next: math.MaxInt}, 0
 	for _, a := range stores {
@@ -333,7 +333,7 @@ func (r *round) byteLimit(eligible []*projectedStore) int64 {
 		return 0
 	}
 	mean := int64(total / shares)
-	return mean + max(mean*int64(r.cfg.ByteTolerancePercent)/100, int64(r.cfg.SplitBytes))
+	return mean + max(mean*byteTolerancePercent/100, int64(r.cfg.SplitBytes))
 }
 
 // balanceBytes evens out bytes, and keeps the numbers of replicas even.

@@ -217,7 +217,7 @@ func (v *ClusterView) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare
 	if sh.joint() {
 		// A new leader gets the same time to leave the joint configuration.
 		since := max(sh.ConfChanged, sh.Led)
-		if at := since + cfg.JointTimeout; v.checkTime() >= at {
+		if at := since + jointTimeout; v.checkTime() >= at {
 			tr.notef("joint", "the shard has been in a joint configuration for %s", (v.now - since).Round(time.Second))
 			return need | NeedLeaveJoint, spare
 		} else {

@@ -11,11 +11,9 @@ import (
 // Config holds the settings of the planner. A field that is zero has its default, which is given in brackets.
 type Config struct {
 	// Rules say how many replicas a shard has, and where. If Rules is nil, a shard has Voters voters, spread over
-	// Levels.
-	Rules Rules
-	// Voters (3) and Levels (zone, rack, host) define the rule that is used if Rules is nil.
-	Voters int
-	Levels []string
+	// DefaultLevels.
+	Rules  Rules
+	Voters int // (3)
 
 	// Off lists the paused parts of the planner.
 	Off Parts
@@ -38,48 +36,43 @@ type Config struct {
 	AliveFor time.Duration
 	// Grace is how long a new driver waits for stores that have not reported yet (1 min).
 	Grace time.Duration
-	// JointTimeout is how long a shard may stay in a joint configuration before the driver replaces its leader (30 s).
-	JointTimeout time.Duration
-	// SlowFor is how long a store counts as slow after its last report that said so (1 min).
-	SlowFor time.Duration
 	// Settle is how long a shard is not split by load after its range has changed (1 min), because the reported load is
-	// still that of the old range. A split by size waits up to Settle/12. Cooldown is how long a shard keeps a new
-	// leader although its store is busy (2 min).
-	Settle, Cooldown time.Duration
-	// Backoff is the first pause of a shard after an operator has failed (10 s). The pause doubles with each failure, up
-	// to MaxBackoff (10 min).
-	Backoff, MaxBackoff time.Duration
+	// still that of the old range. A split by size waits up to Settle/12.
+	Settle time.Duration
 
 	// SplitBytes is the size above which a shard is split (256 MiB). A rule may set another size.
 	SplitBytes uint64
 	// SplitRequests (2,500), SplitByteRate (32 MiB) and SplitCPUMicros (500,000) are loads per second. A shard above one
 	// of them is split if its leader knows a key that divides the load.
 	SplitRequests, SplitByteRate, SplitCPUMicros uint64
-	// MergeBytes is the largest size at which a shard may merge with a neighbour (SplitBytes/10). MergeRequests (10) and
-	// MergeByteRate (64 KiB) are the highest loads per second at which it may.
-	MergeBytes, MergeRequests, MergeByteRate uint64
+	// MergeBytes is the largest size at which a shard may merge with a neighbour (SplitBytes/10).
+	MergeBytes uint64
 	// MergeAge is how long the ranges of both shards must be unchanged before a merge (10 min). MergeColdFor is how long
 	// both must have had little load (5 min).
 	MergeAge, MergeColdFor time.Duration
 
-	// Tolerance is the difference in the number of replicas, or of leaders, between two stores that balance accepts (2).
-	// If TolerancePercent (1) of the mean is more, it accepts that.
-	Tolerance, TolerancePercent int
-	// ByteTolerancePercent is how far the bytes of a store may exceed the mean before balance moves replicas away (20).
-	ByteTolerancePercent int
-	// HotTolerancePercent is how far the load of a store may exceed the mean before balance moves leaders away (25). A
-	// store with fewer than HotFloor requests per second (1,000) is never busy enough for that.
-	HotTolerancePercent int
-	HotFloor            uint64
-
 	// SnapshotRate is the lowest speed of a snapshot that the planner expects, in bytes per second (4 MiB). Deadlines of
 	// operators follow from it.
 	SnapshotRate uint64
-	// JournalBytes bounds the journal (4 MiB).
-	JournalBytes int
 	// ScanPerRound limits how many shards with a need one round looks at (2,000).
 	ScanPerRound int
 }
+
+const (
+	jointTimeout   = 30 * time.Second // how long a shard may stay in a joint configuration before the driver replaces its leader
+	slowFor        = time.Minute      // how long a store counts as slow after its last report that said so
+	leaderCooldown = 2 * time.Minute  // how long a shard keeps a new leader although its store is busy
+	// After an operator has failed, its shard pauses for firstBackoff. The pause doubles with each failure, up to maxBackoff.
+	firstBackoff, maxBackoff = 10 * time.Second, 10 * time.Minute
+	// mergeRequests and mergeByteRate are the highest loads per second at which a shard may merge.
+	mergeRequests, mergeByteRate = 10, 64 << 10
+	// Balance accepts that two stores differ by minTolerance replicas or leaders, or by tolerancePercent of the mean if that is more.
+	minTolerance, tolerancePercent = 2, 1
+	byteTolerancePercent           = 20   // how far the bytes of a store may exceed the mean before balance moves replicas away
+	hotRatio                       = 1.25 // the load of a store, relative to the mean, above which balance moves leaders away
+	minHotRequests                 = 1000 // a store with fewer requests per second is never busy enough for that
+	journalBytes                   = 4 << 20
+)
 
 // Parts names parts of the planner.
 type Parts uint8
@@ -116,11 +109,8 @@ const defaultOperators = 64
 // WithDefaults returns the settings with every zero field filled in.
 func (c Config) WithDefaults() Config {
 	setDefault(&c.Voters, 3)
-	if c.Levels == nil {
-		c.Levels = DefaultLevels()
-	}
 	if c.Rules == nil {
-		c.Rules = &Uniform{Voters: c.Voters, Levels: c.Levels}
+		c.Rules = &Uniform{Voters: c.Voters, Levels: DefaultLevels()}
 	}
 	setDefault(&c.Operators, defaultOperators)
 	setDefault(&c.StoreSnapshots, leastStreams+spareMoves)
@@ -129,28 +119,15 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DownAfter, defaults.DownAfter)
 	setDefault(&c.AliveFor, 10*time.Second)
 	setDefault(&c.Grace, time.Minute)
-	setDefault(&c.JointTimeout, 30*time.Second)
-	setDefault(&c.SlowFor, time.Minute)
 	setDefault(&c.Settle, time.Minute)
-	setDefault(&c.Cooldown, 2*time.Minute)
-	setDefault(&c.Backoff, 10*time.Second)
-	setDefault(&c.MaxBackoff, 10*time.Minute)
 	setDefault(&c.SplitBytes, defaults.SplitBytes)
 	setDefault(&c.SplitRequests, defaults.SplitLoadRequests)
 	setDefault(&c.SplitByteRate, defaults.SplitLoadBytes)
 	setDefault(&c.SplitCPUMicros, defaults.SplitCPUMicros)
 	setDefault(&c.MergeBytes, c.SplitBytes/10)
-	setDefault(&c.MergeRequests, 10)
-	setDefault(&c.MergeByteRate, 64<<10)
 	setDefault(&c.MergeAge, defaults.MergeAge)
 	setDefault(&c.MergeColdFor, 5*time.Minute)
-	setDefault(&c.Tolerance, 2)
-	setDefault(&c.TolerancePercent, 1)
-	setDefault(&c.ByteTolerancePercent, 20)
-	setDefault(&c.HotTolerancePercent, 25)
-	setDefault(&c.HotFloor, 1000)
 	setDefault(&c.SnapshotRate, 4<<20)
-	setDefault(&c.JournalBytes, 4<<20)
 	setDefault(&c.ScanPerRound, 2000)
 	return c
 }

@@ -85,14 +85,14 @@ func TestASplitWaitsOnlyForItsOwnFailuresAndForACurrentSize(t *testing.T) {
 		t.Errorf("the explanation lets the split wait: %v", why.Lines)
 	}
 	op := round("the shard has grown", true)
-	p.Ended(&op, "it has failed", now, Config{})
+	p.Ended(&op, "it has failed", now)
 	round("after a failed split", false)
 	now += 10 * time.Second
 	report(1, large)
 	report(2, large)
 	op = round("after the pause", true)
 
-	p.Ended(&op, "", now, Config{})
+	p.Ended(&op, "", now)
 	d = desc(2, "0000000", "00000005", 1, 2, 1, 2)
 	report(2, large)
 	round("the size is that of the old range", false)

@@ -189,7 +189,7 @@ func (r *round) leaveJoint(sh *Shard, tr *trace) {
 		Kind: OpTransfer, Shard: sh.ID, From: sh.Leader, To: to.ID, Priority: Urgent,
 		Reason: "the leader is stuck in a joint configuration",
 	}, t.candidates(to, ""))
-	r.p.backoff(sh.ID, r.v.now, r.cfg) // gives the new leader time, more after each attempt
+	r.p.backoff(sh.ID, r.v.now) // gives the new leader time, more after each attempt
 }
 
 // improveLeader moves the leadership to the best voter that can take it now, if that one is better than the leader.

@@ -104,7 +104,7 @@ func (p *Planner) Round(v *ClusterView, cfg Config, now time.Duration, running [
 	out.NoRoom = r.storesWithoutRoom()
 	for i := range r.decisions {
 		d := &r.decisions[i]
-		d.seq = p.journal.add(*d, cfg.JournalBytes)
+		d.seq = p.journal.add(*d, journalBytes)
 		if d.op > 0 {
 			out.Ops[d.op-1].decision = d.seq
 		}
@@ -196,36 +196,35 @@ func (p *Planner) Started(op *Operator) { p.journal.name(op.decision, op.ID) }
 
 // Ended tells the planner how an operator ended. After a failure the shard pauses, twice as long each time, and the
 // planner avoids the store that should have got the replica.
-func (p *Planner) Ended(op *Operator, failed string, now time.Duration, cfg Config) {
-	cfg = cfg.WithDefaults()
+func (p *Planner) Ended(op *Operator, failed string, now time.Duration) {
 	outcome := "done: " + op.String()
 	if op.Kind == OpMove || op.Kind == OpAdd {
-		p.recordResult(op, failed != "", now, &cfg)
+		p.recordResult(op, failed != "", now)
 	}
 	if failed == "" {
 		delete(p.backoffs, op.Shard)
 	} else {
 		outcome = "failed: " + op.String() + ": " + failed
-		w := p.backoff(op.Shard, now, &cfg)
+		w := p.backoff(op.Shard, now)
 		w.retryOnNewStores = false
-		w.addFailedStore(op, now, &cfg)
+		w.addFailedStore(op, now)
 		if op.Kind == OpSplit {
-			w.splitUntil, w.splitAttempts = now+min(cfg.Backoff<<w.splitAttempts, cfg.MaxBackoff), min(w.splitAttempts+1, 16)
+			w.splitUntil, w.splitAttempts = now+min(firstBackoff<<w.splitAttempts, maxBackoff), min(w.splitAttempts+1, 16)
 		}
 	}
 	p.journal.add(Decision{
 		At: now, By: op.Maker, Shard: op.Shard, Stores: [2]base.StoreID{op.From, op.To}, Outcome: outcome, Operator: op.ID,
-	}, cfg.JournalBytes)
+	}, journalBytes)
 }
 
 // backOff makes a shard pause, twice as long each time.
-func (p *Planner) backoff(id base.ShardID, now time.Duration, cfg *Config) *backoff {
+func (p *Planner) backoff(id base.ShardID, now time.Duration) *backoff {
 	w := p.backoffs[id]
 	if w == nil {
 		w = &backoff{}
 		p.backoffs[id] = w
 	}
-	w.until = now + ctxutil.Backoff{First: cfg.Backoff, Most: cfg.MaxBackoff}.At(int(w.attempts))
+	w.until = now + ctxutil.Backoff{First: firstBackoff, Most: maxBackoff}.At(int(w.attempts))
 	w.attempts = min(w.attempts+1, 16)
 	w.retryOnNewStores = true
 	w.unserved = 0
@@ -270,7 +269,7 @@ func deadline(op *Operator, cfg *Config) time.Duration {
 }
 
 // A store may refuse a replica for want of disk space, whatever free space it has reported. The planner then avoids
-// this store for this shard until MaxBackoff has passed, so the next attempts go to other stores, even if the first
+// this store for this shard until maxBackoff has passed, so the next attempts go to other stores, even if the first
 // ones look emptier. If all stores that keep the spread have failed and the shard needs the replica, the planner tries
 // them again, after the back-off of the shard.
 //
@@ -294,13 +293,13 @@ func (o *Operator) attemptsUsed(now time.Duration) int {
 }
 
 // addFailedStore records that the target of an operator has failed.
-func (w *backoff) addFailedStore(op *Operator, now time.Duration, cfg *Config) {
+func (w *backoff) addFailedStore(op *Operator, now time.Duration) {
 	s := op.To
 	attempts := w.failure(s, op.Created).attempts + op.attemptsUsed(now)
 	w.failed = slices.DeleteFunc(w.failed, func(f failure) bool { return f.store == s || now >= f.until })
 	if s != 0 {
 		// The record must outlast the pause of the shard, or the tries would never add up.
-		w.failed = append(w.failed, failure{store: s, until: w.until + cfg.MaxBackoff, attempts: attempts, avoided: true})
+		w.failed = append(w.failed, failure{store: s, until: w.until + maxBackoff, attempts: attempts, avoided: true})
 	}
 }
 
@@ -333,7 +332,7 @@ type failureStreak struct {
 }
 
 // recordResult records whether an operator succeeded in putting a replica on a store.
-func (p *Planner) recordResult(op *Operator, failed bool, now time.Duration, cfg *Config) {
+func (p *Planner) recordResult(op *Operator, failed bool, now time.Duration) {
 	s := op.To
 	if !failed {
 		delete(p.streaks, s)
@@ -342,9 +341,9 @@ func (p *Planner) recordResult(op *Operator, failed bool, now time.Duration, cfg
 	k := p.streaks[s]
 	if used := op.attemptsUsed(now); used > 1 || op.Created >= k.counted {
 		k.attempts += used
-		k.counted = now + cfg.Backoff
+		k.counted = now + firstBackoff
 	}
-	k.until = now + min(cfg.Backoff<<k.failures, cfg.MaxBackoff)
+	k.until = now + min(firstBackoff<<k.failures, maxBackoff)
 	k.failures = min(k.failures+1, 16)
 	p.streaks[s] = k
 }

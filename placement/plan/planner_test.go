@@ -45,7 +45,7 @@ func TestAFailedOperatorIsNotTriedAgainAtOnce(t *testing.T) {
 		op.ID = 7
 		p.Started(&op)
 		op.To = 4 // the one that failed
-		p.Ended(&op, "no snapshot came through", now, cfg)
+		p.Ended(&op, "no snapshot came through", now)
 		alive(now + want - time.Millisecond)
 		if r := p.Round(v, cfg, now+want-time.Millisecond, nil); len(r.Ops) != 0 {
 			t.Fatalf("tried again after less than %s", want)
@@ -76,7 +76,7 @@ func storesTried(t *testing.T, v *ClusterView, limit int, takes func(base.StoreI
 			if tried = append(tried, op.To); takes(op.To) {
 				return tried
 			}
-			p.Ended(&op, "it has no room", now, Config{})
+			p.Ended(&op, "it has no room", now)
 		}
 		if now > 24*time.Hour {
 			t.Fatalf("nothing more is tried after %v", tried)

@@ -143,7 +143,7 @@ func (r *round) recordUnserved(sh *Shard, why string, candidates []Candidate) {
 	}
 	w := r.p.backoffs[sh.ID]
 	if w == nil || r.v.now >= w.until {
-		w = r.p.backoff(sh.ID, r.v.now, r.cfg)
+		w = r.p.backoff(sh.ID, r.v.now)
 	}
 	w.unserved |= r.need
 }

@@ -95,7 +95,7 @@ func Simulate(v *ClusterView, cfg Config, t Trial) *TrialResult {
 	// The cluster is at rest when nothing runs and the planner proposes nothing, even after all pauses of shards have
 	// ended.
 	still := 0
-	naps := []time.Duration{w.cfg.SlowFor, w.cfg.Cooldown, w.cfg.MaxBackoff, idleFor, w.cfg.MaxBackoff}
+	naps := []time.Duration{slowFor, leaderCooldown, maxBackoff, idleFor, maxBackoff}
 	last, nap := w.now, time.Duration(0)
 	for rounds := 0; still < len(naps); rounds++ {
 		if rounds >= t.MaxRounds || w.now-began > t.Limit {
@@ -292,7 +292,7 @@ func (w *simulation) advanceTo(t time.Duration) {
 		w.now = max(w.now, f.ends)
 		w.v.advance(w.now)
 		failed := w.apply(f.Operator)
-		w.p.Ended(f.Operator, failed, w.now, w.cfg)
+		w.p.Ended(f.Operator, failed, w.now)
 		if failed == "" && w.done != nil {
 			w.done(f.Operator)
 		}

@@ -86,7 +86,7 @@ func (r *round) couldHold(c *vacancy, s *Store) bool {
 // hasFailedOften reports whether a store has used up its attempts, at this shard or at any shards in a row.
 func (r *round) hasFailedOften(sh *Shard, s *Store) bool {
 	streak := r.p.streaks[s.ID]
-	if streak.attempts >= maxTargetFailures && r.v.now < streak.until+r.cfg.MaxBackoff {
+	if streak.attempts >= maxTargetFailures && r.v.now < streak.until+maxBackoff {
 		return true
 	}
 	return r.p.backoffs[sh.ID].failure(s.ID, r.v.now).attempts >= maxTargetFailures

@@ -36,7 +36,7 @@ func TestTheWaitForTheBestTargetEnds(t *testing.T) {
 				s.Seen = now
 			}
 			for len(hanging) > 0 && now > hanging[0].Deadline {
-				p.Ended(hanging[0], "timed out", now, cfg)
+				p.Ended(hanging[0], "timed out", now)
 				hanging = hanging[1:]
 			}
 			for _, op := range p.Round(v, cfg, now, hanging).Ops {

@@ -60,12 +60,11 @@ type ClusterView struct {
 
 // thresholds are all settings that the class and the checks of a shard depend on. If one changes, all shards are checked again.
 type thresholds struct {
-	splitSize, mergeSize         uint64
-	splitRequests, splitBytes    uint64
-	splitCPU                     uint64
-	mergeRequests, mergeBytesSec uint64
-	mergeAge, mergeColdFor       time.Duration
-	settle, joint                time.Duration
+	splitSize, mergeSize      uint64
+	splitRequests, splitBytes uint64
+	splitCPU                  uint64
+	mergeAge, mergeColdFor    time.Duration
+	settle                    time.Duration
 }
 
 // NewClusterView returns an empty view.
@@ -264,7 +263,7 @@ func (v *ClusterView) tick(cfg *Config, now time.Duration) {
 			s.aliveSince = v.now
 			v.markStoreDirty(s)
 		}
-		if slow := s.SlowEver && v.now-s.SlowSeen < cfg.SlowFor; slow != s.slow {
+		if slow := s.SlowEver && v.now-s.SlowSeen < slowFor; slow != s.slow {
 			s.slow = slow
 			v.revision++
 		}
@@ -341,8 +340,7 @@ func (v *ClusterView) setLimits(cfg *Config) {
 	l := thresholds{
 		splitSize: cfg.SplitBytes, mergeSize: cfg.MergeBytes,
 		splitRequests: cfg.SplitRequests, splitBytes: cfg.SplitByteRate, splitCPU: cfg.SplitCPUMicros,
-		mergeRequests: cfg.MergeRequests, mergeBytesSec: cfg.MergeByteRate,
-		mergeAge: cfg.MergeAge, mergeColdFor: cfg.MergeColdFor, settle: cfg.Settle, joint: cfg.JointTimeout,
+		mergeAge: cfg.MergeAge, mergeColdFor: cfg.MergeColdFor, settle: cfg.Settle,
 	}
 	rules := cfg.Rules
 	if sameUniform(rules, v.rules) {
@@ -398,7 +396,7 @@ func (v *ClusterView) classify(sh *Shard) {
 	if sh.Size <= l.mergeSize && l.mergeSize > 0 {
 		c |= classSmall
 	}
-	if sh.Load.Requests() <= l.mergeRequests && sh.Load.Bytes() <= l.mergeBytesSec {
+	if sh.Load.Requests() <= mergeRequests && sh.Load.Bytes() <= mergeByteRate {
 		c |= classCold
 	}
 	if sh.HotKey() != "" {

@@ -104,7 +104,7 @@ func (c *Cluster) execute() {
 		} else {
 			c.stats.Done[r.op.Kind]++
 		}
-		c.planner.Ended(&r.op, failed, c.now, c.cfg)
+		c.planner.Ended(&r.op, failed, c.now)
 	}
 	clear(c.running[len(still):])
 	c.running = still

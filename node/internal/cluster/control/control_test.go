@@ -117,7 +117,7 @@ func TestAnEndedOperatorIsInFlightUntilTheViewShowsIt(t *testing.T) {
 		From: 2, To: 3}, Replica: 2}
 	for name, end := range map[string]func(d *driverState, now time.Duration) []*placement.Job{
 		"of the driver": func(d *driverState, now time.Duration) []*placement.Job {
-			d.end(move, "", "done", now, plan.Config{})
+			d.end(move, "", "done", now)
 			return nil
 		},
 		"of a person": func(d *driverState, now time.Duration) []*placement.Job { return nil }, // it is heard of no more

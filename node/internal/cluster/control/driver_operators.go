@@ -96,9 +96,8 @@ func (w *leadership) transfer(f *runningOperator) error {
 
 // ended handles the end of a leader transfer, or of an operator whose job could not be created.
 func (w *leadership) ended(f *runningOperator, state, failed string) {
-	p := w.cfg.Policy.Cached()
 	w.cfg.View.inTerm(w.term, func(st *driverState) {
-		st.end(f, failed, state, w.cfg.Clock.Boot(), p.PlanConfig())
+		st.end(f, failed, state, w.cfg.Clock.Boot())
 		w.metrics.ended.WithLabelValues(f.Kind.String(), state).Inc()
 		if failed != "" {
 			w.cfg.Logger.Info("operator failed", "operator", f.ID, "what", f.Operator.String(), "reason", failed)
@@ -111,7 +110,6 @@ func (d *Driver) jobEnded(j *placement.Job) {
 	if j.Spec.Origin != placement.OriginDriver {
 		return
 	}
-	p := d.cfg.Policy.Cached()
 	c := d.cfg.View
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -135,7 +133,7 @@ func (d *Driver) jobEnded(j *placement.Job) {
 	if j.State != placement.JobDone {
 		failed = cmp.Or(j.Error, "the job was cancelled")
 	}
-	c.end(f, failed, j.State.String(), now, p.PlanConfig())
+	c.end(f, failed, j.State.String(), now)
 	d.metrics.ended.WithLabelValues(f.Kind.String(), j.State.String()).Inc()
 	d.Poke()
 }

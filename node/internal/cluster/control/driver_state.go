@@ -130,7 +130,7 @@ func (d *driverState) adopt(jobs []*placement.Job, cfg *plan.Config, now time.Du
 }
 
 // end records the outcome of an operator and passes it to the planner.
-func (d *driverState) end(f *runningOperator, failed, state string, now time.Duration, cfg plan.Config) {
+func (d *driverState) end(f *runningOperator, failed, state string, now time.Duration) {
 	delete(d.running, f.ID)
 	delete(d.starting, f)
 	d.active = now
@@ -142,7 +142,7 @@ func (d *driverState) end(f *runningOperator, failed, state string, now time.Dur
 		d.awaitReport(&f.Operator, now)
 	}
 	if d.planner != nil {
-		d.planner.Ended(&f.Operator, failed, now, cfg)
+		d.planner.Ended(&f.Operator, failed, now)
 	}
 	d.recent = append(d.recent, endedOperator{f.Operator, state, failed, now})
 	if over := len(d.recent) - recentOps; over > 0 {

@@ -73,8 +73,6 @@ type Config struct {
 	ScanWorkers int
 	// Governor says how far scans yield to other requests. It may be nil.
 	Governor *governor.Governor
-	// NoAdmission keeps scans from yielding to other requests.
-	NoAdmission bool
 	// Pages bounds the pages of scans that all streams hold together, beyond one each.
 	Pages int64
 	// ResponseBytes bounds the responses to unary reads together, until clients have read them.
@@ -143,9 +141,6 @@ type Server struct {
 
 // New returns a Server. It has no goroutines before the first request.
 func New(cfg Config) *Server {
-	if cfg.NoAdmission {
-		cfg.Governor = nil
-	}
 	return &Server{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), refuse: make(chan struct{}),
 		responses: newResponseBudget(cfg.ResponseBytes, cfg.Gone),
