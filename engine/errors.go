@@ -19,12 +19,8 @@ const (
 // ExitCode returns the exit code for an error of this package, or 0 if the error has none.
 func ExitCode(err error) int { return storeerr.ExitCode(err) }
 
-type (
-	// OpenError says why a data directory was refused. Its Code is one of the Exit constants.
-	OpenError = storeerr.OpenError
-	// SyncError is the error of a failed sync of a file.
-	SyncError = storeerr.SyncError
-)
+// OpenError says why a data directory was refused. Its Code is one of the Exit constants.
+type OpenError = storeerr.OpenError
 
 var (
 	// ErrCorrupt marks stored bytes that fail a checksum or do not follow their layout.

@@ -22,22 +22,8 @@ import (
 type (
 	// Inspection is the result of Inspect.
 	Inspection = inspect.Inspection
-	// InspectedReplica describes the records of one shard on the store.
-	InspectedReplica = inspect.InspectedReplica
-	// Problem is a finding of Inspect that a healthy store does not have.
-	Problem = inspect.Problem
-	// ReplicaPhase is the state of a replica, as shown by its records on disk.
-	ReplicaPhase = inspect.ReplicaPhase
 	// Loss is a range of routing keys in which salvaged rows may be missing or out of date, or may have been deleted.
 	Loss = rowsalvage.Loss
-)
-
-// The states of a replica that has records.
-const (
-	ReplicaRemoved       = inspect.ReplicaRemoved       // only its mark remains, as a tombstone
-	ReplicaUninitialised = inspect.ReplicaUninitialised // it may vote, and waits for a Raft snapshot
-	ReplicaInitialised   = inspect.ReplicaInitialised
-	ReplicaUnmarked      = inspect.ReplicaUnmarked // it has records but no mark, which never happens in a healthy store
 )
 
 // assembleReadOnly returns an engine that cannot write. It stays in the opening state, in which a failure does not end the process.

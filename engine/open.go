@@ -73,7 +73,7 @@ func Open(o Options) (*Engine, error) {
 		return nil, storeerr.Classify(o.Dir, err)
 	}
 	e.identity, err = identity.Load(e.db, identity.Config{
-		Dir: o.Dir, Gate: o.Gate, State: e.state, Batches: e.batches, AwaitRoom: e.wal.AwaitRoom,
+		Gate: o.Gate, State: e.state, Batches: e.batches, AwaitRoom: e.wal.AwaitRoom,
 		CommitSynced: e.commitAsync, CommitUnsynced: func(b *Batch) error { return e.Commit(b, false) },
 	})
 	if err == nil {

@@ -236,40 +236,6 @@ func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T
 	}
 }
 
-func TestALogIsResetToWhatAnInstallHasLeft(t *testing.T) {
-	e := newEngine(t)
-	l := mustLog(t, e, newReplica(t, e, 7))
-	commit(t, e, true, func(b *Batch) { l.Append(b, entries(6, 11, "a", "b", "c")) })
-	st := ReplicaState{
-		Shard: 7, Mark: ReplicaMark{ReplicaID: 1, NextReplicaID: 9}, Desc: testDesc(7, "a", "b"),
-		Applied:   AppliedState{Index: 500, Term: 8, Conf: goldenConf},
-		Truncated: TruncatedState{Index: 500, Term: 8, Conf: goldenConf},
-		Hard:      raftpb.HardState{Term: 9, Vote: 2, Commit: 499},
-	}
-	commit(t, e, true, func(b *Batch) { batch.Raw(b).ClearLocal(7) })
-	l.Reset(st)
-	if first, last := l.Bounds(); first != 501 || last != 500 || l.Bytes() != 0 {
-		t.Fatalf("[%d, %d], %d bytes", first, last, l.Bytes())
-	}
-	if term, err := l.Term(500); err != nil || term != 8 {
-		t.Fatal(term, err)
-	}
-	if _, err := l.Term(12); err != raft.ErrCompacted {
-		t.Fatal(err)
-	}
-	if n := e.EntryCacheBytes(); n != 0 {
-		t.Fatalf("%d bytes are left in the cache", n)
-	}
-	hs, cs, err := l.InitialState()
-	if err != nil || hs.Commit != 500 || hs.Vote != 2 || !reflect.DeepEqual(cs, goldenConf) {
-		t.Fatal(hs, cs, err)
-	}
-	commit(t, e, true, func(b *Batch) { l.Append(b, entries(9, 501, "d", "e")) })
-	if ents, err := l.Entries(501, 503, math.MaxUint64); err != nil || len(ents) != 2 {
-		t.Fatal(ents, err)
-	}
-}
-
 func TestTheSnapshotThatRaftIsToldIsWhatTheSourceSays(t *testing.T) {
 	e := newEngine(t)
 	l := mustLog(t, e, newReplica(t, e, 7))

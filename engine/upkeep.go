@@ -25,20 +25,12 @@ import (
 type (
 	// CorruptFile is a damaged table or blob file, with the keys in it.
 	CorruptFile = damage.CorruptFile
-	// ReclaimStep names a step of a pass that reclaims space.
-	ReclaimStep = reclaim.ReclaimStep
 	// ReclaimStatus describes the last pass that StartReclaim has requested.
 	ReclaimStatus = reclaim.ReclaimStatus
 )
 
-// The steps of a pass, in order.
-const (
-	ReclaimWaiting = reclaim.ReclaimWaiting // for an earlier pass to end
-	ReclaimKeys    = reclaim.ReclaimKeys    // tables are measured and compacted
-	ReclaimValues  = reclaim.ReclaimValues  // blob files are rewritten
-	ReclaimFiles   = reclaim.ReclaimFiles   // old files are deleted
-	ReclaimDone    = reclaim.ReclaimDone
-)
+// ReclaimDone is the last step of a pass.
+const ReclaimDone = reclaim.ReclaimDone
 
 // assembleUpkeep creates the reclaimer and the scrubber.
 func (e *Engine) assembleUpkeep() {

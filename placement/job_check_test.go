@@ -11,7 +11,7 @@ import (
 )
 
 func shardOf(id base.ShardID, leader base.StoreID, replicas ...base.ReplicaDesc) *ShardStatus {
-	now := &ShardStatus{Leader: leader, Term: 6, Desc: &base.Descriptor{
+	now := &ShardStatus{Leader: leader, Desc: &base.Descriptor{
 		Shard: id, Start: []byte("\x02a"), End: []byte("\x02b"), Epoch: base.Epoch{ConfVer: 5, Version: 1}, NextReplicaID: 20,
 		Replicas: replicas,
 	}}

@@ -181,7 +181,6 @@ type ShardStatus struct {
 	// Desc is the descriptor that the leader has applied.
 	Desc   *base.Descriptor
 	Leader base.StoreID
-	Term   uint64
 	// Progress has one entry for each replica of Desc, also for the leader.
 	Progress []ReplicaStatus
 	// Snapshot is the snapshot on its way to a replica of this shard, or nil.

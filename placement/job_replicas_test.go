@@ -157,7 +157,7 @@ func (s *script) next() string {
 func parseShard(t *testing.T, d *datadriven.TestData, arg func(string) uint64) *ShardStatus {
 	t.Helper()
 	now := &ShardStatus{
-		Leader: base.StoreID(arg("leader")), Term: 6,
+		Leader: base.StoreID(arg("leader")),
 		Desc: &base.Descriptor{
 			Shard: 12, Start: []byte("\x02a"), End: []byte("\x02b"), Epoch: base.Epoch{ConfVer: arg("conf"), Version: 1},
 			NextReplicaID: 50,

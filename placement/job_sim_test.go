@@ -98,7 +98,7 @@ func (s *simShard) shardNow() *ShardStatus {
 	if !s.live() || !s.alive(s.leader) {
 		return nil
 	}
-	out := &ShardStatus{Desc: s.desc.Clone(), Leader: s.leader, Term: 6}
+	out := &ShardStatus{Desc: s.desc.Clone(), Leader: s.leader}
 	for _, r := range s.desc.Replicas {
 		p := ReplicaStatus{
 			Replica: r.Replica, Store: r.Store, Role: r.Role, Match: s.match[r.Replica], Last: s.last,

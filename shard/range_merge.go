@@ -450,14 +450,13 @@ func (b *boundaryWaiters) notify(shard base.ShardID) {
 // FrozenShard is a shard that is frozen for a merge.
 type FrozenShard struct {
 	Request MergeOutcomeRequest // what became of it
-	Desc    *base.Descriptor
-	For     time.Duration // as far as this store knows; it may be longer
-	Leads   bool          // this store leads it
+	For     time.Duration       // as far as this store knows; it may be longer
+	Leads   bool                // this store leads it
 }
 
 func (m *merges) frozenShard(r *replica, f *engine.Freeze) FrozenShard {
 	return FrozenShard{
-		Request: mergeOutcomeRequest(r, f), Desc: r.desc.Load(), Leads: r.lead.Load().leads,
+		Request: mergeOutcomeRequest(r, f), Leads: r.lead.Load().leads,
 		For: m.store.clock.Boot() - time.Duration(r.frozenAt.Load()),
 	}
 }

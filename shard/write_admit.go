@@ -187,9 +187,9 @@ func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) 
 		return resp, true, false
 	}
 	q := &g.mu.queue
-	turn, slowest, wait := q.TurnWithout(d, spared, now)
+	turn, slowest, wait := q.Turn(d, spared, now)
 	if !wait {
-		q.ChargeWithout(d, spared, size, now)
+		q.Charge(d, spared, size, now)
 		return resp, true, false
 	}
 	ahead := turn - now
@@ -202,7 +202,7 @@ func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) 
 	if first, waits := q.Next(); !waits || turn < first {
 		ctxutil.Poke(g.wake)
 	}
-	q.ChargeWithout(d, spared, size, now)
+	q.Charge(d, spared, size, now)
 	req.state.granted = true
 	q.Add(admission.Waiting[WriteRequest]{Write: *req, Shard: r.shard, Size: size, Since: now, Turn: turn})
 	return resp, true, true

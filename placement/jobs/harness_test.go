@@ -276,7 +276,7 @@ func newBench(t *testing.T) *bench {
 		if err := b.dir.PutDescriptor(context.Background(), d); err != nil {
 			t.Fatal(err)
 		}
-		mu.shards[d.Shard] = &placement.ShardStatus{Desc: d.Clone(), Leader: 1, Term: 6}
+		mu.shards[d.Shard] = &placement.ShardStatus{Desc: d.Clone(), Leader: 1}
 	}
 	return b
 }
@@ -398,7 +398,7 @@ func (c *fakeCluster) Split(ctx context.Context, ask SplitCommand) error {
 		if i+1 < len(keys) {
 			right.End = keys[i+1]
 		}
-		c.mu.shards[right.Shard] = &placement.ShardStatus{Desc: right, Leader: s.Leader, Term: 1}
+		c.mu.shards[right.Shard] = &placement.ShardStatus{Desc: right, Leader: s.Leader}
 		if err := c.dir.PutDescriptor(ctx, right.Clone()); err != nil {
 			return err
 		}

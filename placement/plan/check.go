@@ -27,7 +27,6 @@ const (
 	NeedHotKey                       // one key carries the load; reported only
 	NeedSpread                       // replicas could be spread better
 	NeedUnavailable                  // fewer live voters than a quorum; nothing that the planner could do
-	needEnd
 )
 
 const needKinds = 10

@@ -3,7 +3,6 @@ package plan
 import (
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/shardd/shardd/internal/base"
 )
@@ -42,8 +41,6 @@ func (k EventKind) String() string {
 // Event is one line in the history of a shard. The view derives events from reports, so everything that happened
 // between two reports appears as one step.
 type Event struct {
-	// At is the boot time at which the view saw the event. Whoever stores events replaces it by wall time.
-	At    time.Duration
 	Shard base.ShardID
 	Kind  EventKind
 	Other base.ShardID
@@ -90,7 +87,6 @@ func (v *ClusterView) emit(e Event) {
 	if v.Events == nil {
 		return
 	}
-	e.At = v.now
 	if sh := v.shards[e.Shard]; sh != nil {
 		e.Epoch = sh.Epoch
 	}

@@ -57,7 +57,6 @@ type ShardState struct {
 	Leader   base.StoreID // 0: no live store says that it leads
 	Term     uint64
 	PutBytes uint64 // as the leader says, else the largest reported
-	Live     int    // replicas on live stores, faulted ones left out, and those that the leader does not hear
 	// LiveAt has a bit for each live replica, at the position of the replica in the descriptor.
 	LiveAt uint64
 	// CaughtUpAt has a bit for each live replica that has the recent writes, and FaultedAt for each that has stopped. Refusal says

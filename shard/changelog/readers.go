@@ -210,8 +210,6 @@ func (l *Log) baseAmongLocked(version uint64, eligible func(*baseRows) bool) (fo
 
 func (b *baseRows) inWindow() bool { return b.in != nil }
 
-func anyBase(*baseRows) bool { return true }
-
 // lastSkipLocked returns the last skip before a base that has changes of a span up to a version, or the zero value.
 func (l *Log) lastSkipLocked(span wire.Span, version, number uint64) skip {
 	for _, k := range slices.Backward(l.mu.skips) {

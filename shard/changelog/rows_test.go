@@ -511,7 +511,7 @@ func (l *Log) Keep(version uint64, d time.Duration) {
 	until := l.now() + d
 	l.mu.keptUntil = max(l.mu.keptUntil, until)
 	l.prepareForReaderLocked()
-	if b := l.attachLocked(version, anyBase); b != nil {
+	if b := l.attachLocked(version, func(*baseRows) bool { return true }); b != nil {
 		b.until = max(b.until, until)
 	}
 }

@@ -40,7 +40,6 @@ type Records struct {
 
 // Config is what Records needs. A user that only reads may set just Gate.
 type Config struct {
-	Dir     string // for error messages
 	Gate    *clusterversion.Gate
 	State   *lifecycle.State
 	Batches *batch.Pool

@@ -228,21 +228,6 @@ func (l *Log) Truncate(b *batch.Batch, to, term uint64, conf raftpb.ConfState) {
 	l.ring.truncate(to)
 }
 
-// Reset empties the log in memory to match what Install has written: the next entry follows st.Truncated. The worker must call it
-// while no Ready of the replica is in flight.
-func (l *Log) Reset(st layout.ReplicaState) {
-	l.ring.truncate(math.MaxUint64)
-	w := &l.worker
-	w.initial = &initialState{st.Hard, st.Applied.Conf}
-	w.initial.hard.Commit = max(st.Hard.Commit, st.Applied.Index)
-	w.truncTerm, w.lastTerm = st.Truncated.Term, st.Truncated.Term
-	w.termStart, w.priorTerm = st.Truncated.Index, 0
-	w.sizes = nil
-	l.first.Store(st.Truncated.Index + 1)
-	l.last.Store(st.Truncated.Index)
-	l.bytes.Store(0)
-}
-
 // SetSnapshot sets the source of Snapshot's result. f returns the position of the Raft snapshot that would be sent now, or false
 // if none can be sent. It is called on the worker and must not block (rule R10).
 func (l *Log) SetSnapshot(f func() (raftpb.SnapshotMetadata, bool)) { l.worker.snapshot = f }

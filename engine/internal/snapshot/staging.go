@@ -195,9 +195,6 @@ func (rc *Receiver) release(s *Staging) {
 	rc.live.Delete(s.dir)
 }
 
-// Meta returns the description of the snapshot. The caller must not change it.
-func (s *Staging) Meta() *layout.SnapshotMeta { return s.meta }
-
 // Chunks returns how many chunks have been staged, which is also the number of the next chunk.
 func (s *Staging) Chunks() uint32 {
 	s.mu.Lock()

@@ -35,9 +35,6 @@ type Budget struct {
 	used  atomic.Int64
 }
 
-// Used returns the memory of all tails.
-func (b *Budget) Used() int64 { return b.used.Load() }
-
 // share returns the largest size of a tail. One that cannot be indexed takes at most half of what the others leave.
 func (b *Budget) share(own int64) int64 { return max(b.Limit-b.used.Load()+own, 2) / 2 }
 

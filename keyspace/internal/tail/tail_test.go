@@ -172,8 +172,8 @@ func TestAReadWhoseTailDoesNotFitWaitsForTheIndexer(t *testing.T) {
 				t.Errorf("read %d has %d bytes", i, len(found[0].Value))
 			}
 		}
-		if budget.Used() != 0 {
-			t.Errorf("idle readers keep %d bytes", budget.Used())
+		if budget.used.Load() != 0 {
+			t.Errorf("idle readers keep %d bytes", budget.used.Load())
 		}
 	})
 }

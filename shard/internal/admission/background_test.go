@@ -17,10 +17,10 @@ func TestLowPriorityWritesGetWhatForegroundWritesLeaveAndAShareOfTheRest(t *test
 		q.SetLimit(1, mib, math.MaxInt64)
 		d, taken := shardOn(7, 1), 0.0
 		for now := time.Second; now < (seconds+1)*time.Second; now += time.Millisecond {
-			if turn, _, wait := q.Turn(d, now); wait {
+			if turn, _, wait := q.Turn(d, nil, now); wait {
 				t.Fatalf("a foreground write waits %s, although such writes use %g of the rate", turn-now, c.foreground)
 			}
-			q.Charge(d, int64(c.foreground*mib/1000), now)
+			q.Charge(d, nil, int64(c.foreground*mib/1000), now)
 			if b.Bytes() == 0 {
 				b.Add(d, Waiting[int]{Size: batch, Turn: math.MaxInt64})
 			}

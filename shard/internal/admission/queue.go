@@ -113,12 +113,8 @@ func (q *Queue[T]) Bytes() int64 { return q.bytes }
 
 // Turn returns when the next write to a shard may go on, and the store that it waits for longest, or 0. wait is false if
 // it may go on at once. The size of a write delays those behind it, not itself, so that no write is too large for a rate.
-func (q *Queue[T]) Turn(d *base.Descriptor, now time.Duration) (turn time.Duration, slowest base.StoreID, wait bool) {
-	return q.TurnWithout(d, nil, now)
-}
-
-// TurnWithout is Turn for a write that does not wait for the spared stores.
-func (q *Queue[T]) TurnWithout(d *base.Descriptor, spared []base.StoreID, now time.Duration) (
+// The write does not wait for the spared stores.
+func (q *Queue[T]) Turn(d *base.Descriptor, spared []base.StoreID, now time.Duration) (
 	turn time.Duration, slowest base.StoreID, wait bool) {
 	turn = now
 	for i := range d.Replicas {
@@ -132,14 +128,9 @@ func (q *Queue[T]) TurnWithout(d *base.Descriptor, spared []base.StoreID, now ti
 	return turn, slowest, turn > now
 }
 
-// Charge takes the size of a write from the buckets of the stores of its shard.
-func (q *Queue[T]) Charge(d *base.Descriptor, size int64, now time.Duration) {
-	q.ChargeWithout(d, nil, size, now)
-}
-
-// ChargeWithout is Charge for a write that does not wait for the spared stores. There it delays only low-priority writes, so no
-// debt is left for the time when a quorum needs those stores again.
-func (q *Queue[T]) ChargeWithout(d *base.Descriptor, spared []base.StoreID, size int64, now time.Duration) {
+// Charge takes the size of a write from the buckets of the stores of its shard. At the spared stores it delays only low-priority writes,
+// so no debt is left for the time when a quorum needs those stores again.
+func (q *Queue[T]) Charge(d *base.Descriptor, spared []base.StoreID, size int64, now time.Duration) {
 	for i := range d.Replicas {
 		if b := q.buckets[d.Replicas[i].Store]; b != nil {
 			if !slices.Contains(spared, d.Replicas[i].Store) {

@@ -18,8 +18,8 @@ func shardOn(id base.ShardID, stores ...base.StoreID) *base.Descriptor {
 
 // offer does with a write what a leader does, and reports whether it waits.
 func offer(q *Queue[int], d *base.Descriptor, write int, size int64, now time.Duration) bool {
-	turn, _, wait := q.Turn(d, now)
-	q.Charge(d, size, now)
+	turn, _, wait := q.Turn(d, nil, now)
+	q.Charge(d, nil, size, now)
 	if wait {
 		q.Add(Waiting[int]{Write: write, Shard: d.Shard, Size: size, Since: now, Turn: turn})
 	}
@@ -79,7 +79,7 @@ func TestAWriteWaitsOnlyForItsOwnStoresAndShard(t *testing.T) {
 	if offer(&q, slow, 1, 4*mib, now) {
 		t.Error("a write waits for its own size")
 	}
-	if turn, store, _ := q.Turn(slow, now); turn != now+4*time.Second-burst || store != 2 || !offer(&q, slow, 2, 10, now) {
+	if turn, store, _ := q.Turn(slow, nil, now); turn != now+4*time.Second-burst || store != 2 || !offer(&q, slow, 2, 10, now) {
 		t.Errorf("the next one has its turn after %s, for %s", turn-now, store)
 	}
 	if offer(&q, other, 3, 10, now) {

@@ -52,9 +52,6 @@ func New(workers int, process func(worker int, keys []uint64)) *Pool {
 	return p
 }
 
-// Workers returns the number of workers.
-func (p *Pool) Workers() int { return len(p.workers) }
-
 // Worker returns the worker that a key belongs to.
 func (p *Pool) Worker(key uint64) int { return int(key % uint64(len(p.workers))) }
 

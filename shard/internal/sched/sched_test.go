@@ -17,7 +17,7 @@ func TestKeysGoToTheirWorkerInOrderOfArrival(t *testing.T) {
 	p := New(3, func(w int, keys []uint64) { got[w] = append(got[w], keys...) })
 	p.EnqueueMany([]uint64{7, 3, 4, 9, 5, 1})
 	p.Enqueue(6)
-	for w := range p.Workers() {
+	for w := range p.workers {
 		for p.Poll(w) {
 		}
 	}

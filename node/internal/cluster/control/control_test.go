@@ -78,7 +78,7 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 	report(1, plan.ReplicaReport{Desc: d, Leads: true, Term: 6, Put: 9, Silent: []base.ReplicaID{2}})
 	report(2, plan.ReplicaReport{Desc: d, Term: 6})
 	report(3, plan.ReplicaReport{Desc: d, Term: 6, Faulted: "disk"})
-	expect(true, stores.ShardState{Leader: 1, Term: 6, PutBytes: 9, Live: 1, LiveAt: 0b1, CaughtUpAt: 1, FaultedAt: 0b100, Fault: "disk", FaultOn: 3})
+	expect(true, stores.ShardState{Leader: 1, Term: 6, PutBytes: 9, LiveAt: 0b1, CaughtUpAt: 1, FaultedAt: 0b100, Fault: "disk", FaultOn: 3})
 
 	counted.reads = 0
 	v.Shards(slices.Repeat([]*base.Descriptor{d}, 100))
@@ -88,7 +88,7 @@ func TestLookupsSeeTheLiveReplicasDuringAPlanningRound(t *testing.T) {
 
 	wall.passed += 2 * placement.AliveFor // only n2 reports again
 	report(2, plan.ReplicaReport{Desc: d, Term: 6})
-	expect(true, stores.ShardState{PutBytes: 9, Live: 1, LiveAt: 0b10})
+	expect(true, stores.ShardState{PutBytes: 9, LiveAt: 0b10})
 
 	for _, r := range d.Replicas {
 		report(r.Store)

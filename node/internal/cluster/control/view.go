@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/bits"
 	"slices"
 	"sync"
 	"time"
@@ -194,7 +193,6 @@ func (c *DriverView) shardState(d *base.Descriptor, sh *plan.Shard, alive func(b
 		out.LiveAt &^= silent
 		out.CaughtUpAt = caughtUp
 	}
-	out.Live = bits.OnesCount64(out.LiveAt)
 	return out
 }
 

@@ -47,7 +47,7 @@ func (c *Client) Status(ctx context.Context, id base.ShardID) (*placement.ShardS
 	if err != nil {
 		return nil, err
 	}
-	out := &placement.ShardStatus{Desc: d, Leader: at, Term: lead.Status.Term}
+	out := &placement.ShardStatus{Desc: d, Leader: at}
 	ask, stop := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	members := c.Replicas(ask, d)
 	stop()
