@@ -118,23 +118,23 @@ func (a *Auditor) Audit(ctx context.Context, s Storage, last uint64, current str
 	if len(holes) > 0 {
 		f.Losses, f.LastHole = uint32(len(holes)), max(f.LastHole, holes[len(holes)-1].round)
 	}
-	marks := make(map[string]bool)
+	markers := make(map[string]bool)
 	for _, b := range bases {
 		lost := a.parts[partID{base: b.ID}].lost
 		if lost != nil {
-			marks[b.ID] = true
+			markers[b.ID] = true
 			f.Losses++
 		}
 		if i := slices.IndexFunc(holes, func(h hole) bool { return h.round > b.Start }); i >= 0 {
-			marks[fmt.Sprint(holes[i].round)], lost = true, cmp.Or(lost, holes[i].err)
+			markers[fmt.Sprint(holes[i].round)], lost = true, cmp.Or(lost, holes[i].err)
 		}
 		f.Loss = cmp.Or(lost, f.Loss)
 		if b.ID == current {
 			f.Damage = cmp.Or(lost, f.Damage)
 		}
 	}
-	for name := range marks {
-		_ = putOnce(ctx, forMarks(s), a.Timeline.dir(holesDir+"/"+name), []byte("\n")) // the next audit tries again
+	for name := range markers {
+		_ = putOnce(ctx, forMarkers(s), a.Timeline.dir(holesDir+"/"+name), []byte("\n")) // the next audit tries again
 	}
 	return f, nil
 }
@@ -284,7 +284,7 @@ func (p *part) checkNextPages(ctx context.Context, v *Inventory) error {
 	return nil
 }
 
-// recheckBase checks a base that an audit has marked. It believes the mark if the base is too large for that.
+// recheckBase checks a base that an audit has marked. It believes the marker if the base is too large for that.
 func recheckBase(ctx context.Context, s Storage, id string) error {
 	m, err := ReadListed(ctx, s, id)
 	if err == nil {
@@ -296,12 +296,12 @@ func recheckBase(ctx context.Context, s Storage, id string) error {
 	return err
 }
 
-// cutAtHole shortens a stretch to the points before its first marked hole, and returns the cause as lost. A mark is only a hint,
+// cutAtHole shortens a stretch to the points before its first marked hole, and returns the cause as lost. A marker is only a hint,
 // because the object may have come back.
-func (st *stretch) cutAtHole(ctx context.Context, s Storage, marks []Entry) (lost, _ error) {
+func (st *stretch) cutAtHole(ctx context.Context, s Storage, markers []Entry) (lost, _ error) {
 	t, last := st.history.Timeline, st.end.Round
-	for _, mark := range marks {
-		if mark.Name == st.base.ID {
+	for _, marker := range markers {
+		if marker.Name == st.base.ID {
 			if err := recheckBase(ctx, s, st.base.ID); isLost(err) {
 				st.end = Point{}
 				return err, nil
@@ -309,7 +309,7 @@ func (st *stretch) cutAtHole(ctx context.Context, s Storage, marks []Entry) (los
 				return nil, err
 			}
 		}
-		if n, _ := strconv.ParseUint(mark.Name, 10, 64); st.base.Start < n && n <= last {
+		if n, _ := strconv.ParseUint(marker.Name, 10, 64); st.base.Start < n && n <= last {
 			holes, err := findHoles(ctx, NewInventory(s), t, n, n, st.base.Named.Round)
 			if err != nil {
 				return nil, err
@@ -329,12 +329,12 @@ func (st *stretch) cutAtHole(ctx context.Context, s Storage, marks []Entry) (los
 	return lost, err
 }
 
-// pruneHoles deletes the marks that History.Prune makes unnecessary.
+// pruneHoles deletes the markers that History.Prune makes unnecessary.
 func pruneHoles(ctx context.Context, s Storage, t Timeline, exists func(id string) bool, keepAfter uint64) error {
-	marks, err := s.List(ctx, t.dir(holesDir))
-	for _, mark := range marks {
-		if round, _ := strconv.ParseUint(mark.Name, 10, 64); err == nil && (keepAfter == 0 || round <= keepAfter && !exists(mark.Name)) {
-			err = s.Delete(ctx, t.dir(holesDir+"/"+mark.Name))
+	markers, err := s.List(ctx, t.dir(holesDir))
+	for _, marker := range markers {
+		if round, _ := strconv.ParseUint(marker.Name, 10, 64); err == nil && (keepAfter == 0 || round <= keepAfter && !exists(marker.Name)) {
+			err = s.Delete(ctx, t.dir(holesDir+"/"+marker.Name))
 		}
 	}
 	return err

@@ -40,8 +40,8 @@ func withKey(s Storage, keyID string) *encrypted {
 	return &encrypted{Storage: e.Storage, ring: e.ring, oneBackup: true, keyID: keyID}
 }
 
-// forMarks returns the location for objects without content, which need no key.
-func forMarks(s Storage) Storage { return &encrypted{Storage: s.(*encrypted).Storage} }
+// forMarkers returns the location for objects without content, which need no key.
+func forMarkers(s Storage) Storage { return &encrypted{Storage: s.(*encrypted).Storage} }
 
 func (e *encrypted) Put(ctx context.Context, name string, data []byte) error {
 	buf, ok := e.buffers.Get().(*[]byte)

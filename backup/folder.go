@@ -97,8 +97,8 @@ func onOneDisk(folder, storeDir string) bool {
 
 // takesSpace reports whether a file grows with the rows. The others are small, and ending or deleting a backup needs some of them.
 func takesSpace(name string) bool {
-	isMark := strings.HasSuffix(name, ".query") || strings.HasSuffix(name, ".end")
-	return strings.Contains(name, "/data/") && !isMark || filepath.Base(name) == manifestName
+	isMarker := strings.HasSuffix(name, ".query") || strings.HasSuffix(name, ".end")
+	return strings.Contains(name, "/data/") && !isMarker || filepath.Base(name) == manifestName
 }
 
 func (f *folder) URL() string  { return "file://" + filepath.Join(f.root.Name(), f.dir) }

@@ -24,7 +24,7 @@ var ErrBusy = errors.New("a copy of the cluster, or its original, may be running
 // WriteHeartbeat stores a heartbeat of a backup, and returns its name.
 func WriteHeartbeat(ctx context.Context, s Storage, id string, now time.Time) (name string, _ error) {
 	name = id + "/" + heartbeatPrefix + NewID(now) + heartbeatSuffix
-	return name, forMarks(s).Put(ctx, name, nil)
+	return name, forMarkers(s).Put(ctx, name, nil)
 }
 
 // Heartbeats returns the names of a backup's recent heartbeats.

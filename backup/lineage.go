@@ -47,19 +47,19 @@ func BeginTimeline(ctx context.Context, s Storage, t Timeline, l Lineage) error 
 
 func withChecksum(line []byte) []byte { return fmt.Appendf(nil, "%s\n%x\n", line, sha256.Sum256(line)) }
 
-func (t Timeline) markName(round uint64, kind string) string {
+func (t Timeline) markerName(round uint64, kind string) string {
 	return fmt.Sprintf("%s/%d.%s", t.groupDir(dataDir, round), round, kind)
 }
 
 // Query asks whether a round is the last of its timeline. A cluster that still writes the timeline responds with another round,
 // and a standby looks for an end or a successor.
 func Query(ctx context.Context, s Storage, t Timeline, round uint64) error {
-	return putOnce(ctx, s, t.markName(round, "query"), []byte("\n"))
+	return putOnce(ctx, s, t.markerName(round, "query"), []byte("\n"))
 }
 
 // IsQueried reports whether Query was called for a round. It needs no listing.
 func IsQueried(ctx context.Context, s Storage, t Timeline, round uint64) (bool, error) {
-	return has(ctx, unconfirmed(s), t.markName(round, "query"))
+	return has(ctx, unconfirmed(s), t.markerName(round, "query"))
 }
 
 // EndTimeline records that a cluster has left a timeline. Any later round voids the record, so a copy cannot end the timeline of
@@ -70,7 +70,7 @@ func EndTimeline(ctx context.Context, s Storage, p Predecessor) error {
 		return err
 	}
 	if !p.Forked {
-		if err := putOnce(ctx, s, p.Timeline.markName(last, "end"), []byte(p.Reason+"\n")); err != nil {
+		if err := putOnce(ctx, s, p.Timeline.markerName(last, "end"), []byte(p.Reason+"\n")); err != nil {
 			return err
 		}
 	}
@@ -79,7 +79,7 @@ func EndTimeline(ctx context.Context, s Storage, p Predecessor) error {
 
 // EndOf returns why a timeline has ended with its last round, or "".
 func EndOf(ctx context.Context, s Storage, t Timeline, last uint64) (string, error) {
-	text, _, err := readObject(ctx, unconfirmed(s), t.markName(last, "end"))
+	text, _, err := readObject(ctx, unconfirmed(s), t.markerName(last, "end"))
 	if isLost(err) {
 		return "", nil
 	}

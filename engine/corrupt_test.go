@@ -228,7 +228,7 @@ func TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOth
 	o := testOptions(t, fs)
 	lines := &logLines{}
 	o.Logger = slog.New(lines)
-	o.damageHold = 50 * time.Millisecond
+	o.damageDelay = 50 * time.Millisecond
 	e := mustOpen(t, o)
 	put := func(from int) {
 		commit(t, e, false, func(b *Batch) {
@@ -251,8 +251,8 @@ func TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOth
 	}
 	waitFor(t, "failed compactions", func() bool { return testutil.Value(t, e.metrics.backgroundErrors) >= 4 })
 	took := time.Since(start)
-	if n := int(testutil.Value(t, e.metrics.backgroundErrors)); float64(n) > 2+took.Seconds()/o.damageHold.Seconds()*2 {
-		t.Errorf("%d failures in %s with a hold of %s", n, took, o.damageHold)
+	if n := int(testutil.Value(t, e.metrics.backgroundErrors)); float64(n) > 2+took.Seconds()/o.damageDelay.Seconds()*2 {
+		t.Errorf("%d failures in %s with a hold of %s", n, took, o.damageDelay)
 	}
 	// Other keys are still compacted. At most three of their tables are flushed between two attempts at the damaged table.
 	// That is too few to start a compaction, so every attempt finds them in L0 and could take them along.
@@ -292,7 +292,7 @@ func TestStatisticsOfADamagedTableAreNotLoadedInASpin(t *testing.T) {
 	o := testOptions(t, fs)
 	lines := &logLines{}
 	o.Logger = slog.New(lines)
-	o.damageHold = 50 * time.Millisecond
+	o.damageDelay = 50 * time.Millisecond
 	corruptStore(t, o, 2)
 	name, _, _ := dataTable(t, o)
 	damageTable(t, fs, name, -10)
@@ -300,8 +300,8 @@ func TestStatisticsOfADamagedTableAreNotLoadedInASpin(t *testing.T) {
 	start, before := time.Now(), testutil.Value(t, e.metrics.corruptions) // while Pebble opens, nothing of it may be held
 	waitFor(t, "failures", func() bool { return testutil.Value(t, e.metrics.corruptions) >= before+5 })
 	took := time.Since(start)
-	if n := testutil.Value(t, e.metrics.corruptions) - before; n > 2+3*took.Seconds()/o.damageHold.Seconds() {
-		t.Errorf("%v failures in %s with a hold of %s", n, took, o.damageHold)
+	if n := testutil.Value(t, e.metrics.corruptions) - before; n > 2+3*took.Seconds()/o.damageDelay.Seconds() {
+		t.Errorf("%v failures in %s with a hold of %s", n, took, o.damageDelay)
 	}
 	mustClose(t, e)
 	if n, all := lines.count(); n > 5 {
@@ -315,7 +315,7 @@ func TestCloseDoesNotWaitForAHeldJob(t *testing.T) {
 	corruptStore(t, o, 2)
 	name, _, _ := dataTable(t, o)
 	damageTable(t, fs, name, -10)
-	o.damageHold = time.Hour
+	o.damageDelay = time.Hour
 	e := mustOpen(t, o)
 	waitFor(t, "a held job", func() bool { return e.damage.Held.Load() > 0 })
 	mustClose(t, e)

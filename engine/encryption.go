@@ -76,7 +76,7 @@ func (e *Engine) convertFiles(ctx context.Context) {
 	e.version.Lock()
 	defer e.version.Unlock()
 	e.version.encrypted = false
-	if err := e.mark(layout.MarkerReady); err != nil {
+	if err := e.writeMarker(layout.MarkerReady); err != nil {
 		e.events.Log(slog.LevelWarn, "cannot record that the store is no longer encrypted; the next start will try again",
 			slog.String("error", err.Error()))
 	}

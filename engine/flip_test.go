@@ -218,7 +218,7 @@ func flipOnce(t *testing.T, rng *rand.Rand, from *FS, keys, name string) (outcom
 	writeFile(t, fs, name, b)
 	what := fmt.Sprintf("%s, byte %d of %d", name, at, used)
 	o := withKeys(t, testOptions(t, fs), keys)
-	o.damageHold, o.blockBytes = 10*time.Millisecond, 2<<10
+	o.damageDelay, o.blockBytes = 10*time.Millisecond, 2<<10
 	first, err := flipRun(t, o, what)
 	if err != nil {
 		if ExitCode(err) != ExitCorrupt && ExitCode(err) != ExitNewerFormat || !strings.Contains(err.Error(), name) {
@@ -250,7 +250,7 @@ func flipOnce(t *testing.T, rng *rand.Rand, from *FS, keys, name string) (outcom
 	commit(t, e, true, func(b *Batch) {
 		for s, ok := range second {
 			if !ok {
-				b.RemoveReplica(Removal{Shard: s, Mark: ReplicaMark{NextReplicaID: 9},
+				b.RemoveReplica(Removal{Shard: s, IDs: IDRecord{NextReplicaID: 9},
 					Desc: testDesc(s, fmt.Sprintf("%08d", s), fmt.Sprintf("%08d", s+1))})
 			}
 		}

@@ -226,7 +226,7 @@ func BenchmarkManySnapshots(b *testing.B) {
 				staged := mustStage(b, e, metaOf(v), allChunks(b, v, sized(1<<20)))
 				closeView(b, v)
 				f.write(256)
-				mustInstall(b, e, Install{Staging: staged, Mark: ReplicaMark{ReplicaID: 3, NextReplicaID: 4}, Hard: hard})
+				mustInstall(b, e, Install{Staging: staged, IDs: IDRecord{ReplicaID: 3, NextReplicaID: 4}, Hard: hard})
 			}
 			b.ReportMetric(float64(e.db.Metrics().Flush.Count-flushes), "flushes")
 			b.ReportMetric(testutil.Value(b, e.metrics.installSeconds)*1000/snapshots, "ms/install")

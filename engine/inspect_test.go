@@ -33,8 +33,8 @@ func inspected(t *testing.T, o Options) {
 	})
 	commit(t, e, true, func(b *Batch) {
 		l.Truncate(b, 12, 6, goldenConf)
-		b.SetMark(3, ReplicaMark{NextReplicaID: 5})
-		b.SetMark(9, ReplicaMark{ReplicaID: 4, NextReplicaID: 5})
+		b.SetIDRecord(3, IDRecord{NextReplicaID: 5})
+		b.SetIDRecord(9, IDRecord{ReplicaID: 4, NextReplicaID: 5})
 		b.SetHardState(9, raftpb.HardState{Term: 3, Vote: 4})
 		batch.Raw(b).SetRecord(append(layout.ShardKey(layout.SpanSession, 7), 1), []byte{1})
 	})
@@ -78,7 +78,7 @@ func TestAnInspectionListsEveryReplicaAndChangesNothing(t *testing.T) {
 	}
 	var phases []string
 	for _, r := range in.Replicas {
-		phases = append(phases, fmt.Sprint(r.Shard, r.Mark, r.Phase))
+		phases = append(phases, fmt.Sprint(r.Shard, r.IDs, r.Phase))
 	}
 	if got, want := strings.Join(phases, "; "), "s3{0 5}removed; s7{1 4}initialised; s8{1 4}initialised; "+
 		"s9{4 5}uninitialised"; strings.ReplaceAll(got, " ", "") != strings.ReplaceAll(want, " ", "") {
@@ -111,7 +111,7 @@ func TestAnInspectionListsAllProblemsAndNotOnlyTheFirst(t *testing.T) {
 		b.SetHardState(3, raftpb.HardState{Term: 1})
 		batch.Raw(b).SetRecord(layout.LogKey(9, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
 		batch.Raw(b).SetRecord(layout.LogKey(20, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
-		batch.Raw(b).SetRecord(layout.ShardKey(layout.SpanMark, 30), []byte{77})
+		batch.Raw(b).SetRecord(layout.ShardKey(layout.SpanIDRecord, 30), []byte{77})
 		batch.Raw(b).SetRecord([]byte{layout.SpaceLocal, layout.SpanRaft, 1}, nil)
 		b.Put(userKey(1), ValueHeader{}, nil)
 	})

@@ -101,9 +101,9 @@ func (c installCase) prepare(t testing.TB, dst *Engine) (in Install) {
 	if c.subsume[0] != "" {
 		d := ranged(9, c.subsume[0], c.subsume[1])
 		oldReplica(t, dst, d)
-		in.Subsume = []Removal{{Shard: 9, Mark: ReplicaMark{NextReplicaID: 5}, Desc: d}}
+		in.Subsume = []Removal{{Shard: 9, IDs: IDRecord{NextReplicaID: 5}, Desc: d}}
 	}
-	in.Mark, in.Hard = ReplicaMark{ReplicaID: 3, NextReplicaID: 4}, raftpb.HardState{Term: 9, Vote: 2}
+	in.IDs, in.Hard = IDRecord{ReplicaID: 3, NextReplicaID: 4}, raftpb.HardState{Term: 9, Vote: 2}
 	return in
 }
 
@@ -232,7 +232,7 @@ func (c installCase) checkAfter(t *testing.T, e *Engine, in Install, want []row)
 		t.Fatalf("records by shard: %v", perShard)
 	}
 	if len(in.Subsume) > 0 {
-		if m, ok, err := e.Mark(9); perShard[9] != 1 || m != in.Subsume[0].Mark || !ok || err != nil {
+		if m, ok, err := e.ReplicaIDs(9); perShard[9] != 1 || m != in.Subsume[0].IDs || !ok || err != nil {
 			t.Fatalf("%d records of the subsumed shard, mark %+v, %t, %v", perShard[9], m, ok, err)
 		}
 	}
@@ -300,7 +300,7 @@ func TestAFailingDiskDuringAnInstallLeavesTheOldReplicaOrTheNewOne(t *testing.T)
 		}
 		if loaded := loadReplica(t, e, 7); err == nil && fmt.Sprintf("%+v", loaded) != fmt.Sprintf("%+v", st) {
 			t.Fatalf("round %d: installed %+v, loaded %+v", round, st, loaded)
-		} else if loaded.Mark.ReplicaID == 2 {
+		} else if loaded.IDs.ReplicaID == 2 {
 			if got := everything(t, e); !equalRows(got, before) {
 				t.Fatalf("round %d: the old replica, with other rows", round)
 			}
@@ -321,12 +321,12 @@ func TestAnInstallThatContradictsItselfIsRefused(t *testing.T) {
 	before := everything(t, dst)
 	gone := good.Subsume[0]
 	for name, repair := range map[string]func(in *Install){
-		"another replica":     func(in *Install) { in.Mark.ReplicaID = 2 },
-		"mark below replica":  func(in *Install) { in.Mark.NextReplicaID = 3 },
+		"another replica":     func(in *Install) { in.IDs.ReplicaID = 2 },
+		"mark below replica":  func(in *Install) { in.IDs.NextReplicaID = 3 },
 		"old term":            func(in *Install) { in.Hard.Term = 7 },
-		"subsumes itself":     func(in *Install) { in.Subsume = []Removal{{Shard: 7, Mark: gone.Mark}} },
+		"subsumes itself":     func(in *Install) { in.Subsume = []Removal{{Shard: 7, IDs: gone.IDs}} },
 		"subsumes twice":      func(in *Install) { in.Subsume = []Removal{gone, gone} },
-		"subsumed one lives":  func(in *Install) { in.Subsume[0].Mark = ReplicaMark{ReplicaID: 2, NextReplicaID: 3} },
+		"subsumed one lives":  func(in *Install) { in.Subsume[0].IDs = IDRecord{ReplicaID: 2, NextReplicaID: 3} },
 		"descriptor of other": func(in *Install) { in.Subsume[0].Desc = ranged(10, "x", "y") },
 	} {
 		in := good

@@ -27,7 +27,7 @@ func (r receiver) createOld() { oldReplica(r.t, r.e, ranged(7, "a", "c")) }
 
 func (r receiver) removeOld() {
 	commit(r.t, r.e, true, func(b *Batch) {
-		b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{NextReplicaID: 3}, Desc: ranged(7, "a", "c")})
+		b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{NextReplicaID: 3}, Desc: ranged(7, "a", "c")})
 	})
 }
 

@@ -67,7 +67,7 @@ func TestLateRecordsAreNeverMissedAndNeverComeBack(t *testing.T) {
 	install := func(t *testing.T, e store) {
 		meta, chunks, _ := installCase{lo: "a", hi: "e"}.snapshotOf(t)
 		in := installOf(mustStage(t, e.Engine, meta, chunks))
-		in.Subsume = []Removal{{Shard: 9, Mark: ReplicaMark{NextReplicaID: 5}, Desc: right}}
+		in.Subsume = []Removal{{Shard: 9, IDs: IDRecord{NextReplicaID: 5}, Desc: right}}
 		mustInstall(t, e.Engine, in)
 	}
 	// Each case returns the number that it has seen.
@@ -116,7 +116,7 @@ func TestLateRecordsAreNeverMissedAndNeverComeBack(t *testing.T) {
 			return sequenceOf(t, e.Engine, 7)
 		}},
 		"a removal": {0, func(t *testing.T, e store) uint64 {
-			commit(t, e.Engine, true, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{NextReplicaID: 5}, Desc: left}) })
+			commit(t, e.Engine, true, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{NextReplicaID: 5}, Desc: left}) })
 			return sequenceOf(t, e.Engine, 7)
 		}},
 		"a deleted session": {0, func(t *testing.T, e store) uint64 {

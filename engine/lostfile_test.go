@@ -133,7 +133,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 // startsWhole reports whether the store starts and can be read. It fails the test if the store serves anything but its last state.
 func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
 	o := s.options
-	o.FS, o.damageHold = fs, time.Minute
+	o.FS, o.damageDelay = fs, time.Minute
 	e, err := Open(o)
 	if err != nil {
 		if ExitCode(err) != ExitCorrupt {

@@ -47,11 +47,11 @@ func TestAMergedReplicaLeavesItsDataAndSessionsToItsNeighbour(t *testing.T) {
 
 	sameRows(t, "data", rowsIn(t, e, wide.Start, wide.End), data)
 	for _, r := range everything(t, e) {
-		if r.key[0] == layout.SpaceLocal && layout.U64At([]byte(r.key), 2) == 8 && r.key[1] != layout.SpanMark {
+		if r.key[0] == layout.SpaceLocal && layout.U64At([]byte(r.key), 2) == 8 && r.key[1] != layout.SpanIDRecord {
 			t.Fatalf("a record is left: %q", r.key)
 		}
 	}
-	if m, ok, err := e.Mark(8); m != (ReplicaMark{NextReplicaID: MergedAway}) || !ok || err != nil {
+	if m, ok, err := e.ReplicaIDs(8); m != (IDRecord{NextReplicaID: MergedAway}) || !ok || err != nil {
 		t.Fatal(m, ok, err)
 	}
 	for i, want := range []string{session(3, "left"), session(3, "left"), session(4, "right"), session(1, "right")} {

@@ -131,7 +131,7 @@ func assemble(o Options, keys keyfile.Ring) *Engine {
 		Needs: e.sizes.needs, TempDir: e.dir.File(ingest.StagingDir),
 	})
 	e.damage = damage.New(damage.Config{
-		Dir: storefs.Dir{FS: e.files, Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,
+		Dir: storefs.Dir{FS: e.files, Path: o.Dir}, State: e.state, Events: e.events, Delay: o.damageDelay,
 		OnCorrupt: o.OnCorrupt, Corruptions: e.metrics.corruptions, Repaired: e.metrics.repairedFiles,
 	})
 	e.assembleAccount()
@@ -246,7 +246,7 @@ func (e *Engine) openDB() (err error) {
 		return err
 	}
 	if !found || e.version.marked > layout.VersionOf(format) {
-		if err := e.mark(state); err != nil {
+		if err := e.writeMarker(state); err != nil {
 			return err
 		}
 	}
@@ -347,7 +347,7 @@ func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 	if state != layout.MarkerCreating {
 		return nil
 	}
-	return e.mark(layout.MarkerReady)
+	return e.writeMarker(layout.MarkerReady)
 }
 
 // openPebble runs pebble.Open on its own goroutine, and turns Pebble's panics and calls of Fatalf into errors. Fatalf ends its
@@ -391,8 +391,8 @@ func (e *Engine) closeDB(db *pebble.DB) error {
 	return errors.Join(db.Close(), e.wal.CloseFile())
 }
 
-// mark writes the STORE marker, through the guard, which turns its errors into a failure of the store.
-func (e *Engine) mark(state byte) error {
+// writeMarker writes the STORE marker, through the guard, which turns its errors into a failure of the store.
+func (e *Engine) writeMarker(state byte) error {
 	marker := layout.Marker{Format: layout.FormatOf(e.version.marked), State: state, Encrypted: e.version.encrypted}
 	err := precheck.WriteMarker(e.dir, e.opts.Dir, marker)
 	if err == nil {

@@ -107,14 +107,14 @@ type Options struct {
 	// the engine; call Close from another goroutine.
 	Fatal func(error)
 
-	noUpkeep              bool          // tests reclaim, repair and scrub by hand
-	pausesInMemory        bool          // see writePauses
-	damageHold, spaceWait time.Duration // see the constants; tests shorten them
-	batchInstall          int           // see the constant; negative: every snapshot is ingested
-	segmentBytes          int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
-	spareBytes, mostKept  int           // see wal.Config
-	shrink                int64         // benchmarks divide the bounds of table and level sizes by this
-	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
+	noUpkeep               bool          // tests reclaim, repair and scrub by hand
+	pausesInMemory         bool          // see writePauses
+	damageDelay, spaceWait time.Duration // see the constants; tests shorten them
+	batchInstall           int           // see the constant; negative: every snapshot is ingested
+	segmentBytes           int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
+	spareBytes, mostKept   int           // see wal.Config
+	shrink                 int64         // benchmarks divide the bounds of table and level sizes by this
+	blockBytes             int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 
 	tune func(*pebble.Options) // benchmarks try other options; may be nil
 }
@@ -145,7 +145,7 @@ func (o Options) withDefaults() Options {
 	o.shrink = cmp.Or(o.shrink, 1)
 	o.OpenFiles = cmp.Or(o.OpenFiles, defaultOpenFiles)
 	o.ProbeInterval = cmp.Or(o.ProbeInterval, time.Second)
-	o.damageHold = cmp.Or(o.damageHold, damage.DefaultHold)
+	o.damageDelay = cmp.Or(o.damageDelay, damage.DefaultDelay)
 	o.batchInstall = cmp.Or(o.batchInstall, snapshot.DefaultBatchBytes)
 	o.blockBytes = cmp.Or(o.blockBytes, 8<<10)
 	if o.segmentBytes == 0 {

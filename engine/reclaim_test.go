@@ -412,7 +412,7 @@ func TestSpaceReturnsWhenASixthOfTheReplicasHasLeft(t *testing.T) {
 			d := testDesc(base.ShardID(shard), "a", "b")
 			d.Start, d.End = userKey(shard*shardRows), userKey((shard+1)*shardRows)
 			commit(t, e, true, func(b *Batch) {
-				b.RemoveReplica(Removal{Shard: d.Shard, Mark: ReplicaMark{NextReplicaID: 4}, Desc: d})
+				b.RemoveReplica(Removal{Shard: d.Shard, IDs: IDRecord{NextReplicaID: 4}, Desc: d})
 			})
 			maps.DeleteFunc(s, func(row int, _ []byte) bool { return row/shardRows == shard })
 			time.Sleep(gap)

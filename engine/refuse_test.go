@@ -143,8 +143,8 @@ func TestStatesThatContradictThemselvesAreRefused(t *testing.T) {
 		"overlap": func(b *Batch) {
 			b.CreateReplica(testDesc(8, "00000007x", "00000008"), 1, 1, nil)
 		},
-		"no mark":             func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanMark, 7)) },
-		"removed by its mark": func(b *Batch) { b.SetMark(7, ReplicaMark{NextReplicaID: 9}) },
+		"no mark":             func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanIDRecord, 7)) },
+		"removed by its mark": func(b *Batch) { b.SetIDRecord(7, IDRecord{NextReplicaID: 9}) },
 		"no descriptor":       func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanDesc, 7)) },
 		"no applied state":    func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanApplied, 7)) },
 		"no hard state":       func(b *Batch) { batch.Raw(b).DeleteLocal(layout.StateKey(7, layout.RaftHard)) },
@@ -153,8 +153,8 @@ func TestStatesThatContradictThemselvesAreRefused(t *testing.T) {
 			b.SetTruncated(7, TruncatedState{Index: InitialIndex + 1, Term: InitialTerm})
 		},
 		"impossible mark": func(b *Batch) {
-			m := ReplicaMark{ReplicaID: 5, NextReplicaID: 5}
-			put(b, layout.ShardKey(layout.SpanMark, 7), enc(layout.MarkLen, func(d []byte) { layout.PutMark(d, m) }))
+			m := IDRecord{ReplicaID: 5, NextReplicaID: 5}
+			put(b, layout.ShardKey(layout.SpanIDRecord, 7), enc(layout.IDRecordLen, func(d []byte) { layout.PutIDRecord(d, m) }))
 		},
 		"descriptor of another shard": func(b *Batch) {
 			put(b, layout.ShardKey(layout.SpanDesc, 7), testDesc(9, "00000007", "00000008").Append(nil))
@@ -193,8 +193,8 @@ func TestRemovedAndUninitialisedReplicasLoad(t *testing.T) {
 	e := newEngine(t)
 	newReplica(t, e, 7)
 	commit(t, e, true, func(b *Batch) {
-		b.SetMark(8, ReplicaMark{NextReplicaID: 9})
-		b.SetMark(9, ReplicaMark{ReplicaID: 4, NextReplicaID: 5})
+		b.SetIDRecord(8, IDRecord{NextReplicaID: 9})
+		b.SetIDRecord(9, IDRecord{ReplicaID: 4, NextReplicaID: 5})
 		b.SetHardState(9, raftpb.HardState{Term: 3, Vote: 4})
 	})
 	states, err := e.LoadReplicas()

@@ -55,22 +55,22 @@ func atomicStep(t *testing.T, prepare func(e *Engine), step func(b *Batch)) (aft
 
 func TestARemovedReplicaLeavesItsMarkAndNothingElse(t *testing.T) {
 	d := ranged(7, "a", "c")
-	mark := ReplicaMark{NextReplicaID: 9}
+	mark := IDRecord{NextReplicaID: 9}
 	e := atomicStep(t, func(e *Engine) {
 		oldReplica(t, e, ranged(6, "A", "a"))
 		oldReplica(t, e, d)
 		oldReplica(t, e, ranged(8, "c", "d"))
-	}, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, Mark: mark, Desc: d}) })
+	}, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, IDs: mark, Desc: d}) })
 
 	for _, r := range everything(t, e) {
 		if r.key[0] != layout.SpaceLocal && d.Contains([]byte(r.key)) {
 			t.Fatalf("data is left: %q", r.key)
 		}
-		if r.key[0] == layout.SpaceLocal && layout.U64At([]byte(r.key), 2) == 7 && r.key[1] != layout.SpanMark {
+		if r.key[0] == layout.SpaceLocal && layout.U64At([]byte(r.key), 2) == 7 && r.key[1] != layout.SpanIDRecord {
 			t.Fatalf("a record is left: %q", r.key)
 		}
 	}
-	if m, ok, err := e.Mark(7); m != mark || !ok || err != nil {
+	if m, ok, err := e.ReplicaIDs(7); m != mark || !ok || err != nil {
 		t.Fatal(m, ok, err)
 	}
 	if _, ok, err := e.ReplicaState(7); ok || err != nil {
@@ -97,11 +97,11 @@ func TestAnUninitialisedReplicaIsCreatedAsAWholeAndRemovedAsOne(t *testing.T) {
 	}, func(b *Batch) { b.CreateUninitialised(7, 4, hard) })
 
 	st := loadReplica(t, e, 7)
-	if st.Mark != (ReplicaMark{ReplicaID: 4, NextReplicaID: 5}) || st.Desc != nil || st.Hard != hard ||
+	if st.IDs != (IDRecord{ReplicaID: 4, NextReplicaID: 5}) || st.Desc != nil || st.Hard != hard ||
 		st.Applied.Index != 0 || st.Truncated.Index != 0 {
 		t.Fatalf("%+v", st)
 	}
-	if one, ok, err := e.ReplicaState(7); !ok || err != nil || one.Hard != hard || one.Mark != st.Mark || one.Desc != nil {
+	if one, ok, err := e.ReplicaState(7); !ok || err != nil || one.Hard != hard || one.IDs != st.IDs || one.Desc != nil {
 		t.Fatalf("%+v, %t, %v", one, ok, err)
 	}
 	l := mustLog(t, e, st)
@@ -113,7 +113,7 @@ func TestAnUninitialisedReplicaIsCreatedAsAWholeAndRemovedAsOne(t *testing.T) {
 	if st := loadReplica(t, e, 9); st.Hard != (raftpb.HardState{}) {
 		t.Fatalf("%+v", st)
 	}
-	commit(t, e, true, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{NextReplicaID: 5}}) })
+	commit(t, e, true, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{NextReplicaID: 5}}) })
 	if _, ok, err := e.ReplicaState(7); ok || err != nil {
 		t.Fatal(ok, err)
 	}
@@ -129,12 +129,12 @@ func TestARemovalOrCreationThatMakesNoSenseIsNotWritten(t *testing.T) {
 	before := everything(t, e)
 	for name, fill := range map[string]func(b *Batch){
 		"removed but alive": func(b *Batch) {
-			b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{ReplicaID: 1, NextReplicaID: 2}})
+			b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{ReplicaID: 1, NextReplicaID: 2}})
 		},
 		"no next id": func(b *Batch) { b.RemoveReplica(Removal{Shard: 7}) },
-		"no shard":   func(b *Batch) { b.RemoveReplica(Removal{Mark: ReplicaMark{NextReplicaID: 2}}) },
+		"no shard":   func(b *Batch) { b.RemoveReplica(Removal{IDs: IDRecord{NextReplicaID: 2}}) },
 		"another's range": func(b *Batch) {
-			b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{NextReplicaID: 2}, Desc: ranged(8, "a", "c")})
+			b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{NextReplicaID: 2}, Desc: ranged(8, "a", "c")})
 		},
 		"replica 0":         func(b *Batch) { b.CreateUninitialised(7, 0, raftpb.HardState{}) },
 		"shard 0":           func(b *Batch) { b.CreateUninitialised(0, 1, raftpb.HardState{}) },
@@ -142,7 +142,7 @@ func TestARemovalOrCreationThatMakesNoSenseIsNotWritten(t *testing.T) {
 		"range out of place": func(b *Batch) {
 			d := ranged(7, "a", "c")
 			d.Start = []byte{1}
-			b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{NextReplicaID: 2}, Desc: d})
+			b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{NextReplicaID: 2}, Desc: d})
 		},
 	} {
 		b := e.NewBatch()

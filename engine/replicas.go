@@ -14,7 +14,7 @@ import (
 )
 
 // LoadReplicas returns the state of every replica on the store, ordered by shard. It reads a few records per replica and no
-// Raft log. It fails with ExitCorrupt if the records are inconsistent: a replica lacks its mark or part of its state, a log is
+// Raft log. It fails with ExitCorrupt if the records are inconsistent: a replica lacks its id record or part of its state, a log is
 // truncated beyond the applied index, or two replicas overlap.
 func (e *Engine) LoadReplicas() ([]ReplicaState, error) {
 	if err := e.late.DrainAll(); err != nil {
@@ -27,9 +27,9 @@ func (e *Engine) LoadReplicas() ([]ReplicaState, error) {
 	return states, nil
 }
 
-// Mark reads the replica mark of a shard, which outlives the replica. ok is false if the shard never had a replica here.
-func (e *Engine) Mark(shard base.ShardID) (m ReplicaMark, ok bool, err error) {
-	return replicas.Mark(e.db, shard)
+// ReplicaIDs reads the id record of a shard, which outlives the replica. ok is false if the shard never had a replica here.
+func (e *Engine) ReplicaIDs(shard base.ShardID) (m IDRecord, ok bool, err error) {
+	return replicas.ReplicaIDs(e.db, shard)
 }
 
 // ReplicaState reads the state of one replica. ok is false if the shard has no replica here. The caller must prevent concurrent

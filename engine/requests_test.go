@@ -89,7 +89,7 @@ func TestASnapshotReplacesTheRequestRecordsOfItsRangeAndARemovalDeletesThem(t *t
 				if got := loadReplica(t, crashed, 7).Applied.Atomic; got != st.Atomic {
 					t.Errorf("the applied state has %+v, want %+v", got, st.Atomic)
 				}
-				commit(t, crashed, true, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, Mark: ReplicaMark{NextReplicaID: 9}, Desc: d}) })
+				commit(t, crashed, true, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, IDs: IDRecord{NextReplicaID: 9}, Desc: d}) })
 				sameRows(t, "the records after the removal", requestsOf(t, crashed, between), nil)
 				sameRows(t, "the records of the neighbours", neighbours(crashed), untouched)
 			})

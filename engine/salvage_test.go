@@ -141,7 +141,7 @@ func TestADamagedTableOfLogsStopsTheReplicasThatWereInItAndNoOthers(t *testing.T
 			for _, st := range states {
 				if st.Damage != "" {
 					commit(t, e, true, func(b *Batch) {
-						b.RemoveReplica(Removal{Shard: st.Shard, Mark: ReplicaMark{NextReplicaID: 9}, Desc: st.Desc})
+						b.RemoveReplica(Removal{Shard: st.Shard, IDs: IDRecord{NextReplicaID: 9}, Desc: st.Desc})
 					})
 					commit(t, e, true, func(b *Batch) { b.CreateUninitialised(st.Shard, 9, raftpb.HardState{Term: 8}) })
 				}

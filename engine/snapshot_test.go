@@ -174,7 +174,7 @@ func addOverWire(t testing.TB, s *Staging, c *Chunk) {
 
 // installOf is what a new replica 3 installs.
 func installOf(s *Staging) Install {
-	return Install{Staging: s, Mark: ReplicaMark{ReplicaID: 3, NextReplicaID: 4},
+	return Install{Staging: s, IDs: IDRecord{ReplicaID: 3, NextReplicaID: 4},
 		Hard: raftpb.HardState{Term: 9, Vote: 2, Commit: 60}}
 }
 

@@ -194,7 +194,7 @@ func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testi
 	o.spaceWait = 20 * time.Millisecond
 	e := mustOpen(t, o)
 	failTables(fs, syscall.ENOSPC)
-	commit(t, e, true, func(b *Batch) { b.SetMark(7, ReplicaMark{NextReplicaID: 3}) })
+	commit(t, e, true, func(b *Batch) { b.SetIDRecord(7, IDRecord{NextReplicaID: 3}) })
 	start := time.Now() // before the first attempt, however late this goroutine runs again
 	done, err := e.db.AsyncFlush()
 	if err != nil {
@@ -205,10 +205,10 @@ func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testi
 	if least := 8 * o.spaceWait; took < least {
 		t.Errorf("ten tries in %s: at least %s apart each", took, o.spaceWait)
 	}
-	commit(t, e, true, func(b *Batch) { b.SetMark(8, ReplicaMark{NextReplicaID: 3}) }) // the log has space
+	commit(t, e, true, func(b *Batch) { b.SetIDRecord(8, IDRecord{NextReplicaID: 3}) }) // the log has space
 	failTables(fs, nil)
 	<-done
-	if m, ok, err := e.Mark(7); !ok || err != nil || m.NextReplicaID != 3 {
+	if m, ok, err := e.ReplicaIDs(7); !ok || err != nil || m.NextReplicaID != 3 {
 		t.Fatal(m, ok, err)
 	}
 	mustClose(t, e)

@@ -37,8 +37,8 @@ func TestASplitReplicaIsWhatBootReads(t *testing.T) {
 			if hard.Term >= InitialTerm {
 				want.Term, want.Vote = hard.Term, hard.Vote
 			}
-			if got.Hard != want || got.Mark != (ReplicaMark{ReplicaID: 1, NextReplicaID: 4}) {
-				t.Fatalf("hard state %+v, mark %+v", got.Hard, got.Mark)
+			if got.Hard != want || got.IDs != (IDRecord{ReplicaID: 1, NextReplicaID: 4}) {
+				t.Fatalf("hard state %+v, mark %+v", got.Hard, got.IDs)
 			}
 			for _, shard := range []base.ShardID{7, 8} {
 				if all, err := e.Sessions(shard); err != nil || len(all) != 3 || string(all[2].Data) != "session 2" {

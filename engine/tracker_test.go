@@ -53,7 +53,7 @@ func TestATrackerMissesNoWrite(t *testing.T) {
 				want[mustTrack(t, e, wire.Span{Start: userKey(rng.IntN(100)), End: userKey(keys - rng.IntN(100))})] = new([keys]bool)
 			}
 			commit(t, e, rng.IntN(2) == 0, func(b *Batch) {
-				b.SetMark(7, ReplicaMark{})
+				b.SetIDRecord(7, IDRecord{})
 				for range rng.IntN(20) {
 					lo, n := rng.IntN(keys-10), 1
 					switch rng.IntN(10) {

@@ -259,7 +259,7 @@ func TestTheSnapshotThatRaftIsToldIsWhatTheSourceSays(t *testing.T) {
 func TestTheLogOfAnUninitialisedReplicaIsEmptyAndListsNobody(t *testing.T) {
 	e := newEngine(t)
 	commit(t, e, true, func(b *Batch) {
-		b.SetMark(7, ReplicaMark{ReplicaID: 3, NextReplicaID: 4})
+		b.SetIDRecord(7, IDRecord{ReplicaID: 3, NextReplicaID: 4})
 		b.SetHardState(7, raftpb.HardState{Term: 6, Vote: 1})
 	})
 	st := loadReplica(t, e, 7)

@@ -20,8 +20,8 @@ import (
 type (
 	// ReplicaState is everything that a starting store reads about one replica.
 	ReplicaState = layout.ReplicaState
-	// ReplicaMark records which replica of a shard exists on the store. It outlives the replica as a tombstone.
-	ReplicaMark = layout.ReplicaMark
+	// IDRecord records which replica of a shard exists on the store. It outlives the replica as a tombstone.
+	IDRecord = layout.IDRecord
 	// TruncatedState is the position of the last entry that was truncated from a Raft log.
 	TruncatedState = layout.TruncatedState
 	// AppliedState records how far a replica has applied its Raft log.
@@ -120,11 +120,11 @@ type (
 	Batch = batch.Batch
 	// SplitRight describes the right-hand replica that a split creates on this store.
 	SplitRight = batch.SplitRight
-	// Removal describes a replica that leaves the store, and the mark that stays behind.
+	// Removal describes a replica that leaves the store, and the id record that stays behind.
 	Removal = batch.Removal
 )
 
-// MergedAway, as the NextReplicaID of a mark, means that the shard was merged into its left neighbour. No replica of the shard
+// MergedAway, as the NextReplicaID of an id record, means that the shard was merged into its left neighbour. No replica of the shard
 // may ever be created again.
 const MergedAway = batch.MergedAway
 

@@ -168,7 +168,7 @@ func LocalShards(lo, hi []byte) (first, last base.ShardID, ok bool) {
 
 // Salvage rewrites the damaged tables, and marks the replicas that have lost records or rows: LoadReplicas returns them with
 // Damage set. It returns their number, and does nothing if there is no damage. It fails if the store's own records or the
-// replica marks cannot be read. Call it at the start, because nothing else may write meanwhile.
+// id records cannot be read. Call it at the start, because nothing else may write meanwhile.
 func (e *Engine) Salvage() (lost int, err error) {
 	defer e.identity.Pause()()
 	err = e.damage.Salvage(func() (err error) {

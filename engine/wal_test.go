@@ -183,7 +183,7 @@ func (m *walModel) step() {
 		b.Delete(key)
 	case op < 98:
 		d := walDesc(i)
-		b.RemoveReplica(Removal{Shard: shard, Mark: ReplicaMark{NextReplicaID: 1}, Desc: d})
+		b.RemoveReplica(Removal{Shard: shard, IDs: IDRecord{NextReplicaID: 1}, Desc: d})
 		b.CreateReplica(d, 1, 1, nil)
 		maps.DeleteFunc(m.rows, func(k string, _ []byte) bool { return d.Contains([]byte(k)) })
 		for id := range uint64(1 + walSessions) {

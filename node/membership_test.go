@@ -195,7 +195,7 @@ func testClusterGrowsFromOneNodeAndReplacesEveryNode(t *testing.T) {
 			return err
 		})
 		for _, id := range allShards(shards) {
-			m, ok, err := out.n.eng.Mark(id)
+			m, ok, err := out.n.eng.ReplicaIDs(id)
 			if err != nil || !ok || m.ReplicaID != 0 {
 				t.Errorf("mark of %s on a node without it: %+v %v %v", id, m, ok, err)
 			}
@@ -294,7 +294,7 @@ func testAnOrphanIsRemovedOnProof(t *testing.T) {
 		return nil
 	})
 	for _, id := range allShards(shards) {
-		if m, ok, err := out.n.eng.Mark(id); err != nil || !ok || m.ReplicaID != 0 || m.NextReplicaID < 4 {
+		if m, ok, err := out.n.eng.ReplicaIDs(id); err != nil || !ok || m.ReplicaID != 0 || m.NextReplicaID < 4 {
 			t.Errorf("mark of %s: %+v %v %v", id, m, ok, err)
 		}
 	}

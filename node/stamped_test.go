@@ -141,7 +141,7 @@ func TestOnlyReadSnapshotsWaitForAStalledStampedBatch(t *testing.T) {
 		}
 		testutil.Must(t, testutil.Result(db.Snapshot(ctx, db.Prefix([]byte("k002/other/"))))(t).Close())
 		testutil.Result(db.All().Batch(ctx, client.NewBatch().Put([]byte("k000/b"), nil).PutStamped([]byte(stalledLog), nil)))(t)
-		if took := time.Since(began); took >= shard.MaxHold/2 || len(opened) > 0 {
+		if took := time.Since(began); took >= shard.MaxPause/2 || len(opened) > 0 {
 			t.Errorf("the others took %s, and %d read snapshots of the log have not waited", took, len(opened))
 		}
 		testutil.Must(t, <-opened)

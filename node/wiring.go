@@ -182,7 +182,7 @@ func (m *member) storeConfig() shard.Config {
 		Limits: n.memory.store, PassBytes: n.memory.pass, BusyBytes: s.BusyBytes, Split: s.firstSplitLimits(),
 		WatchHistoryBytes: history, ViewDiskBytes: s.ViewDiskBytes,
 		Compaction: shard.Compaction{
-			Factor: uint64(s.LogFactor), FloorBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),
+			Factor: uint64(s.LogFactor), MinBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),
 			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes), DownAfter: s.DownAfter,
 		},
 
@@ -236,7 +236,7 @@ func (m *member) wireJobs() {
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
 		SnapshotSendBytes: s.SnapshotSendBytes, SnapshotStreams: n.memory.snapshotStreams(runtime.GOMAXPROCS(0)),
 	})
-	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Marks) }
+	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Drains) }
 	m.rules.MetaRoom = func(cfg plan.Config) control.MetaRoom { return m.plan.MetaRoom(m.meta.Desc(), cfg) }
 	m.index = control.NewIndexWriter(m.meta, m.dir, m.planNow, n.metrics.indexed, m.log)
 	m.jobCluster = &control.JobCluster{
@@ -257,12 +257,12 @@ func (m *member) wireMembership() {
 	m.access = newAccessDistributor(m)
 	m.upgrader = membership.NewUpgrader(membership.UpgraderConfig{
 		Self: m.self, Local: n.versions, Settle: s.UpgradeSettle, ExitError: n.exitError, Fail: n.failWith, ReportNow: m.reportNow,
-		Meta: m.meta, Dir: m.dir, Marks: &m.jobs.Marks, Reports: m.reports, WakeDriver: m.planNow, Clock: m.clock, Logger: m.log,
+		Meta: m.meta, Dir: m.dir, Drains: &m.jobs.Drains, Reports: m.reports, WakeDriver: m.planNow, Clock: m.clock, Logger: m.log,
 	})
 	m.recoverer = recovery.New(recovery.Config{
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
 		MetaKV:     cluster.MetaKV{Router: m.router},
-		CancelJobs: m.roster.CancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
+		CancelJobs: m.roster.CancelJobsFor, OnRemoved: m.jobs.Drains.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
 		OnDone: func(lost []base.StoreID) { m.addEvent(eventlog.Recovered(lost)) },
 	})
 }
@@ -271,13 +271,13 @@ func (m *member) wireMembership() {
 func (m *member) wireDriver() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.receiver = &control.Receiver{
-		Reports: m.reports, View: m.plan, Index: m.index, Policy: m.rules, Marks: &m.jobs.Marks, Peers: m.peers, Meta: m.meta,
+		Reports: m.reports, View: m.plan, Index: m.index, Policy: m.rules, Drains: &m.jobs.Drains, Peers: m.peers, Meta: m.meta,
 		Versions: m.upgrader, Access: m.access, NoteTLS: n.secure.learn, OwnIssued: n.secure.podIssued,
 	}
 	m.recorder = eventlog.NewRecorder(eventlog.RecorderConfig{
 		Log: m.events, Self: m.self, Leads: m.meta.Leads, Interval: s.PlanInterval, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
 		Retired: m.reports.Retired,
-		Marks:   &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: n.auth.Version,
+		Drains:  &m.jobs.Drains, Policy: m.rules.Recorded, AccessVersion: n.auth.Version,
 		Documents: func() (d eventlog.Documents) {
 			policy := m.rules.Cached()
 			d.Rules, d.RulesRevision = policy.Set, policy.Revision

@@ -328,16 +328,16 @@ func (e *FaultedError) Error() string {
 	return fmt.Sprintf("replica %s is faulted: %s", base.ReplicaName(e.Shard, e.Replica), e.Reason)
 }
 
-// MarkError refuses to create a replica because this store has another replica of the shard, or because the replica was
+// ReplicaIDError refuses to create a replica because this store has another replica of the shard, or because the replica was
 // removed.
-type MarkError struct {
+type ReplicaIDError struct {
 	Shard   base.ShardID
 	Replica base.ReplicaID // asked for
 	Have    base.ReplicaID // the replica that exists, 0 if none
 	Next    base.ReplicaID // ids below never come back
 }
 
-func (e *MarkError) Error() string {
+func (e *ReplicaIDError) Error() string {
 	if e.Have != 0 {
 		return fmt.Sprintf("create replica %s: this store holds replica %s of the shard",
 			base.ReplicaName(e.Shard, e.Replica), e.Have)

@@ -12,7 +12,7 @@ func TestDefaultsMatchTheTableOfSettings(t *testing.T) {
 	log, size := c.Compaction, func(n uint64) string { return config.FormatBytes(int64(n)) }
 	got := map[string]any{
 		"tick": c.Tick, "heartbeat-ticks": c.HeartbeatTick, "election-ticks": c.ElectionTick,
-		"log-factor": log.Factor, "log-floor": size(log.FloorBytes), "log-spare": size(log.SpareBytes), "down-after": log.DownAfter,
+		"log-factor": log.Factor, "log-floor": size(log.MinBytes), "log-spare": size(log.SpareBytes), "down-after": log.DownAfter,
 	}
 	for _, s := range config.Table(new(config.Config)) {
 		if v, ok := got[s.Name]; ok && fmt.Sprint(v) != s.Value.String() {

@@ -32,7 +32,7 @@
 //	read_index, read_follower             when a read may run                                   asks
 //	read_rows, read_seek                  reading rows, at the present or at a version
 //	read_versions, read_ceiling           versions to read at, and how they outlast a leader    ceiling
-//	read_hold, read_reservation           write pauses for consistent read snapshots            holds
+//	read_pause, read_reservation          write pauses for consistent read snapshots            pauses
 //	read_feeds                            the history, and watches                              feeds
 //
 //	lead_lease, lead_election             leader leases, elections

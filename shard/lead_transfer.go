@@ -186,7 +186,7 @@ func (x *transfers) try(r *replica) {
 		return
 	}
 	// A store that is stopping or being drained does not wait. The attempt to open the view then fails, which is safe.
-	if !w.store.paused.Load() && w.holds.postpone(r, x.tryAgain) {
+	if !w.store.paused.Load() && w.pauses.postpone(r, x.tryAgain) {
 		t.reason = "the shard is reserved for a read snapshot"
 		return
 	}
@@ -218,7 +218,7 @@ func follows(pr *tracker.Progress, last uint64) bool {
 // tick tries again to start a transfer, and gives up one that takes too long.
 func (x *transfers) tick(r *replica, ticks int) {
 	t := r.worker.transfer
-	if ticks == 0 || !t.started && x.w.holds.hasPostponed(r) && !x.w.store.paused.Load() { // a reservation has its own time limit
+	if ticks == 0 || !t.started && x.w.pauses.hasPostponed(r) && !x.w.store.paused.Load() { // a reservation has its own time limit
 		return
 	}
 	if t.paced && !t.started && x.mayShed <= 0 { // waiting for its turn is no failure

@@ -14,10 +14,10 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// The life cycle of a replica on a store, as its mark records it (rule I1):
+// The life cycle of a replica on a store, as its id record records it (rule I1):
 //
 //	absent --message--> uninitialised --snapshot, Create--> initialised --conf change, proof--> removed
-//	   \--------------------- snapshot, Create -------------/                the mark stays, ids below it never return
+//	   \--------------------- snapshot, Create -------------/                the id record stays, ids below it never return
 //
 // Each arrow is a boundary step, and each step has the same stages. Reserve: nobody else may change the shard or take
 // its range in the meantime. Park: the replicas that the step touches are parked on their own workers, one after the
@@ -37,8 +37,8 @@ type lifecycle struct {
 	wake  chan struct{} // capacity 1
 
 	// Guarded by Store.replicas.
-	steps      map[base.ShardID]*boundary          // the running boundary step of a shard
-	tombstones map[base.ShardID]engine.ReplicaMark // cache of the marks of removed replicas
+	steps      map[base.ShardID]*boundary       // the running boundary step of a shard
+	tombstones map[base.ShardID]engine.IDRecord // cache of the id records of removed replicas
 
 	mu struct {
 		sync.Mutex
@@ -55,7 +55,7 @@ func (l *lifecycle) init(s *Store) {
 	l.store = s
 	l.wake = make(chan struct{}, 1)
 	l.steps = make(map[base.ShardID]*boundary)
-	l.tombstones = make(map[base.ShardID]engine.ReplicaMark)
+	l.tombstones = make(map[base.ShardID]engine.IDRecord)
 	l.mu.asked = make(map[base.ShardID]struct{})
 	l.mu.early = make(map[base.ShardID]*early)
 }
@@ -416,7 +416,7 @@ func (l *lifecycle) publishLocked(r, old *replica, reason string) {
 	w.mu.created = append(w.mu.created, r)
 }
 
-// Creation of the first replicas of a shard. Reserve: mark and overlaps are checked, and the range is taken. Park: a
+// Creation of the first replicas of a shard. Reserve: id record and overlaps are checked, and the range is taken. Park: a
 // message of a quicker store may have created the replica already, uninitialised; its lease grant, term and vote are
 // kept. Commit: one synced batch with the whole first state. Publish: requests and messages find the replica. After a
 // crash between Commit and Publish boot finds the replica, and a repeated Create finds it done.
@@ -426,7 +426,7 @@ const initialTimestamp = 1
 
 // Create creates this store's replica of a new shard on stable storage, with data as its first rows. Their routing keys
 // must be inside the range. Create is idempotent: a replica that exists under the id that d gives this store is left as
-// it is, unless it is uninitialised. With campaign set, the replica campaigns at once. Errors: *MarkError,
+// it is, unless it is uninitialised. With campaign set, the replica campaigns at once. Errors: *ReplicaIDError,
 // *OverlapError, ErrStopping, a descriptor that does not list this store, or the engine's.
 func (s *Store) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
 	if err := d.Validate(); err != nil {
@@ -477,7 +477,7 @@ func (l *lifecycle) create(c *creation, done func(error)) (wait <-chan struct{},
 		l.endBoundary(c.op, nil)
 		return nil, nil
 	}
-	if err := l.checkMark(c.desc.Shard, c.id, c.replaces != nil); err != nil {
+	if err := l.checkIDRecord(c.desc.Shard, c.id, c.replaces != nil); err != nil {
 		l.endBoundary(c.op, err)
 		return nil, nil
 	}
@@ -507,7 +507,7 @@ func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists b
 	if r := s.replicas.byShard[d.Shard]; r != nil {
 		switch {
 		case r.id != c.id:
-			return nil, false, &MarkError{Shard: d.Shard, Replica: c.id, Have: r.id, Next: r.id + 1}
+			return nil, false, &ReplicaIDError{Shard: d.Shard, Replica: c.id, Have: r.id, Next: r.id + 1}
 		case !r.uninitialised():
 			return nil, true, nil
 		}
@@ -598,7 +598,7 @@ func (l *lifecycle) load(each bool) (all []*replica, err error) {
 		return nil, err
 	}
 	for _, st := range states {
-		if st.Mark.ReplicaID == 0 {
+		if st.IDs.ReplicaID == 0 {
 			continue
 		}
 		r, err := l.newReplica(st) // without the lock: it may call Config.Fault
@@ -621,7 +621,7 @@ func (l *lifecycle) load(each bool) (all []*replica, err error) {
 // uninitialised. A panic of raft faults the replica.
 func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 	s := l.store
-	r := &replica{store: s, shard: st.Shard, id: st.Mark.ReplicaID, born: s.clock.Boot()}
+	r := &replica{store: s, shard: st.Shard, id: st.IDs.ReplicaID, born: s.clock.Boot()}
 	r.isolation.Init((*host)(r))
 	r.load.Begin(r.born)
 	r.desc.Store(st.Desc)
@@ -666,7 +666,7 @@ func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 	return r, nil
 }
 
-// boot loads every replica that the marks list. Damage costs the replicas whose records are lost, not the store.
+// boot loads every replica that the id records list. Damage costs the replicas whose records are lost, not the store.
 func (l *lifecycle) boot() error {
 	s := l.store
 	if files := s.engine.DamagedFiles(); len(files) > 0 {

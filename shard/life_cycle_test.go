@@ -127,14 +127,14 @@ func TestAMessageCreatesAReplicaOnlyWhereItMay(t *testing.T) {
 		if r == nil || r.id != 4 || !r.uninitialised() {
 			t.Fatalf("%s: replica %v", typ, r)
 		}
-		if mark, ok, err := n.eng.Mark(id); err != nil || !ok || mark != (engine.ReplicaMark{ReplicaID: 4, NextReplicaID: 5}) {
+		if mark, ok, err := n.eng.ReplicaIDs(id); err != nil || !ok || mark != (engine.IDRecord{ReplicaID: 4, NextReplicaID: 5}) {
 			t.Fatalf("%s: mark %+v, %t, %v", typ, mark, ok, err)
 		}
 	}
 
 	// The marks of removed replicas outlive the process.
 	b := n.eng.NewBatch()
-	b.RemoveReplica(engine.Removal{Shard: 9, Mark: engine.ReplicaMark{NextReplicaID: 7}})
+	b.RemoveReplica(engine.Removal{Shard: 9, IDs: engine.IDRecord{NextReplicaID: 7}})
 	if err := n.eng.Commit(b, true); err != nil {
 		t.Fatal(err)
 	}
@@ -171,7 +171,7 @@ func TestAReplicaIsOnDiskBeforeItHearsItsFirstMessage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, ok, err := e.Mark(9); ok || err != nil {
+	if _, ok, err := e.ReplicaIDs(9); ok || err != nil {
 		t.Fatalf("the mark was not synced and is there: %t, %v", ok, err)
 	}
 	if err := e.Close(); err != nil {
@@ -313,7 +313,7 @@ func TestCreationsByMessageAreBounded(t *testing.T) {
 	}
 	for i := range 2 * maxTombstones {
 		n.store.replicas.Lock()
-		n.store.lifecycle.cacheTombstoneLocked(shardID(10_000+i), engine.ReplicaMark{NextReplicaID: 5})
+		n.store.lifecycle.cacheTombstoneLocked(shardID(10_000+i), engine.IDRecord{NextReplicaID: 5})
 		n.store.replicas.Unlock()
 	}
 	if got := len(n.store.lifecycle.tombstones); got > maxTombstones {
@@ -385,7 +385,7 @@ func TestAReplicaThatCannotBeOpenedIsNotWrittenOver(t *testing.T) {
 		c.step(n, message(raftpb.MsgHeartbeat, 9, 1, to, 2, 1, 6))
 	}
 	st, ok, err := n.eng.ReplicaState(9)
-	if !ok || err != nil || st.Mark.ReplicaID != 5 || st.Hard.Vote != 3 {
+	if !ok || err != nil || st.IDs.ReplicaID != 5 || st.Hard.Vote != 3 {
 		t.Fatalf("%+v, %t, %v", st, ok, err)
 	}
 }
@@ -438,7 +438,7 @@ func TestCreateRefusesOverlapsOtherIdsAndForeignDescriptors(t *testing.T) {
 		}
 	}
 	later := desc(7, "b", "d", 2, 1)
-	var mark *MarkError
+	var mark *ReplicaIDError
 	if err := s.Create(later, nil, false); !errors.As(err, &mark) || mark.Have != 1 {
 		t.Errorf("another id: %v", err)
 	}

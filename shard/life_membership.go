@@ -245,7 +245,7 @@ func (r *replica) confBusy(st *raft.BasicStatus) string {
 		return "the leader has not applied an entry of its term yet"
 	case r.worker.leading.confIndex > applied.Index:
 		return "another change of replicas is in progress"
-	case r.store.workerOf(r.shard).holds.has(r):
+	case r.store.workerOf(r.shard).pauses.has(r):
 		return heldReason
 	}
 	return ""
@@ -362,7 +362,7 @@ func (r *replica) endMembership(err error) {
 // AppliedState, which are the same on every replica (R8), and commits the next descriptor and ConfState with the
 // applied index. The worker then tells raft of an accepted change (ApplyConfChange) and advances the Ready that
 // committed it (R2). After a crash between the two, the replica starts from what is on disk. A change that removes this
-// very replica is committed as its removal, in one synced step with the mark.
+// very replica is committed as its removal, in one synced step with the id record.
 
 // confResult is apply's decision about a conf change, for the worker.
 type confResult struct {
@@ -508,7 +508,7 @@ func (w *worker) takeConfResults(r *replica) {
 	for i := range results {
 		c := &results[i]
 		if c.removed {
-			w.store.lifecycle.removeApplied(w, r, engine.ReplicaMark{NextReplicaID: c.desc.NextReplicaID})
+			w.store.lifecycle.removeApplied(w, r, engine.IDRecord{NextReplicaID: c.desc.NextReplicaID})
 			return // the Ready stays in flight, since the replica has been removed
 		}
 		rw.confs--

@@ -106,7 +106,7 @@ func TestAReplicaMovesInOneJointStepEvenIfItLeads(t *testing.T) {
 	}
 	gone := c.nodes[1]
 	c.until("the replica is gone", func() bool { return gone.store.replicas.lookup(7) == nil })
-	mark, ok, err := gone.eng.Mark(7)
+	mark, ok, err := gone.eng.ReplicaIDs(7)
 	if err != nil || !ok || mark.ReplicaID != 0 || mark.NextReplicaID != 4 {
 		t.Fatalf("mark %v %t %v", mark, ok, err)
 	}

@@ -21,7 +21,7 @@ import (
 // Settle: everything in the log counts as committed, even what no quorum has confirmed, since lost stores may have
 // acknowledged it. The HardState is synced with that commit index. The replica is opened again and applies the whole
 // log, with its splits, merges and conf changes, but not its own removal or anything behind that. Renew: once all is
-// applied, one synced batch writes the new descriptor, a configuration with this replica alone, a mark, and a term
+// applied, one synced batch writes the new descriptor, a configuration with this replica alone, an id record, and a term
 // above every known one. Publish: a replica over that state takes the place of the old one and leads at once. It
 // refuses the rest of the log by its epoch.
 //
@@ -291,7 +291,7 @@ func (l *lifecycle) commitRenewal(in *renewal, applied engine.AppliedState, term
 		applied.EndSince = 0
 	}
 	b := l.store.engine.NewBatch()
-	b.SetMark(r.shard, engine.ReplicaMark{ReplicaID: r.id, NextReplicaID: d.NextReplicaID})
+	b.SetIDRecord(r.shard, engine.IDRecord{ReplicaID: r.id, NextReplicaID: d.NextReplicaID})
 	if participants := r.isolation.Participants(); cut {
 		applied.Atomic.Participants = participants.Within(d).Write(b, r.shard, participants)
 	}

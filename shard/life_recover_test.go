@@ -352,7 +352,7 @@ func TestGivingUpAReplicaIsForEver(t *testing.T) {
 	bare(t, n.eng, 7, mergedAway)
 	later := desc(7, "", "", 3)
 	later.Replicas[0].Replica, later.NextReplicaID = 77, 78
-	var marked *MarkError
+	var marked *ReplicaIDError
 	if err := n.store.Create(later, nil, true); !errors.As(err, &marked) {
 		t.Fatalf("a shard that was given up came back: %v", err)
 	}

@@ -11,11 +11,11 @@ import (
 
 // Removal of a replica. Decide: a conf change without this replica is applied, or somebody brings proof that one was
 // (I5). Park: the replica is parked; a Ready that carries the conf change simply stays in flight. Commit: one synced
-// batch with the mark and range deletions over everything that the shard has here; it takes the place of the change's
+// batch with the id record and range deletions over everything that the shard has here; it takes the place of the change's
 // applied state (I2). Publish: the replica leaves the maps, and its worker answers what waits. Requests that were never
 // proposed get ShardNotFound, so that clients look elsewhere, and the others Ambiguous. Open views stay valid. After a
 // crash before Commit, boot finds the replica, and the change in its log or the proof come again. After a crash behind
-// it, boot finds the mark.
+// it, boot finds the id record.
 
 // ProofError says why a descriptor does not prove that a replica was removed.
 type ProofError struct {
@@ -34,7 +34,7 @@ type Proof struct {
 	// Desc is an applied descriptor of the shard, from its leader, which does not list the replica and whose NextReplicaID is higher.
 	// Ids are never given out twice, so the replica was removed.
 	Desc *base.Descriptor
-	// Merged says that the mark on another store shows a merge of the shard into its left neighbour. That neighbour's replica on this
+	// Merged says that the id record on another store shows a merge of the shard into its left neighbour. That neighbour's replica on this
 	// store may still apply the merge from its own log, and needs this replica for it. Then the proof is refused.
 	Merged bool
 	// Discarded says that a recovery has dropped the shard, since newer shards own its range. No replica of the shard will be created
@@ -144,7 +144,7 @@ func (l *lifecycle) removeMarked(
 	shard base.ShardID, id, next base.ReplicaID, reason string, done func(error),
 ) (busy <-chan struct{}, err error) {
 	s := l.store
-	mark, _, err := s.engine.Mark(shard)
+	ids, _, err := s.engine.ReplicaIDs(shard)
 	if err != nil {
 		return nil, fmt.Errorf("remove replica %s: %w", base.ReplicaName(shard, id), err)
 	}
@@ -158,7 +158,7 @@ func (l *lifecycle) removeMarked(
 		busy = other.ended
 	case r == nil || r.id != id:
 		r = nil
-		if id >= mark.NextReplicaID && mark.ReplicaID != id {
+		if id >= ids.NextReplicaID && ids.ReplicaID != id {
 			err = &NotFoundError{Shard: shard}
 		}
 	default:
@@ -172,20 +172,20 @@ func (l *lifecycle) removeMarked(
 		l.endBoundary(op, nil) // gone already
 		return nil, nil
 	}
-	mark = engine.ReplicaMark{NextReplicaID: max(next, mark.NextReplicaID)}
+	ids = engine.IDRecord{NextReplicaID: max(next, ids.NextReplicaID)}
 	// If the replica is gone, a conf change has removed it, which counts as success.
 	l.whenParked(op, []*replica{r}, l.post, nil, func() {
-		l.commitRemoval(r, mark, reason, func(err error) { l.endBoundary(op, err) })
+		l.commitRemoval(r, ids, reason, func(err error) { l.endBoundary(op, err) })
 	})
 	return nil, nil
 }
 
 // removeApplied removes a replica that its own log has removed. The replica's Ready stays in flight for ever, so the
-// replica does nothing any more. mark is what stays of it.
-func (l *lifecycle) removeApplied(w *worker, r *replica, mark engine.ReplicaMark) {
+// replica does nothing any more. ids is what stays of it.
+func (l *lifecycle) removeApplied(w *worker, r *replica, ids engine.IDRecord) {
 	w.parkAtPassEnd(r, func() {
 		l.post(func() {
-			l.commitRemoval(r, mark, "removed from the shard", func(err error) {
+			l.commitRemoval(r, ids, "removed from the shard", func(err error) {
 				if err != nil {
 					l.store.faults.fault(r, err.Error(), nil)
 				}
@@ -195,16 +195,16 @@ func (l *lifecycle) removeApplied(w *worker, r *replica, mark engine.ReplicaMark
 }
 
 // commitRemoval writes the removal of a parked replica and then ends it.
-func (l *lifecycle) commitRemoval(r *replica, mark engine.ReplicaMark, reason string, done func(error)) {
+func (l *lifecycle) commitRemoval(r *replica, ids engine.IDRecord, reason string, done func(error)) {
 	s := l.store
 	s.feeds.depart(r)
 	r.dataGoing.Store(true) // before it shows: a read that was confirmed earlier must not find the keys gone
 	b := s.engine.NewBatch()
-	b.RemoveReplica(engine.Removal{Shard: r.shard, Mark: mark, Desc: r.desc.Load()})
+	b.RemoveReplica(engine.Removal{Shard: r.shard, IDs: ids, Desc: r.desc.Load()})
 	err := l.commitBoundary(b, func() {
-		l.unpublish(r, mark, reason)
+		l.unpublish(r, ids, reason)
 		s.metrics.removed.Inc()
-		s.log.Info("replica removed", "replica", r.String(), "reason", reason, "next", mark.NextReplicaID)
+		s.log.Info("replica removed", "replica", r.String(), "reason", reason, "next", ids.NextReplicaID)
 		done(nil)
 	})
 	if err != nil {
@@ -214,7 +214,7 @@ func (l *lifecycle) commitRemoval(r *replica, mark engine.ReplicaMark, reason st
 }
 
 // unpublishLocked takes a replica out of the replica table, unless another has replaced it, and caches its tombstone.
-func (l *lifecycle) unpublishLocked(r *replica, mark engine.ReplicaMark) {
+func (l *lifecycle) unpublishLocked(r *replica, ids engine.IDRecord) {
 	s := l.store
 	if s.replicas.byShard[r.shard] == r {
 		delete(s.replicas.byShard, r.shard)
@@ -223,14 +223,14 @@ func (l *lifecycle) unpublishLocked(r *replica, mark engine.ReplicaMark) {
 		s.peerStores.changed()
 		s.changes.markRemoved(r.shard)
 	}
-	l.cacheTombstoneLocked(r.shard, mark)
+	l.cacheTombstoneLocked(r.shard, ids)
 }
 
 // unpublish takes a replica that is gone from disk out of the maps and has its worker end it.
-func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string) {
+func (l *lifecycle) unpublish(r *replica, ids engine.IDRecord, reason string) {
 	s := l.store
 	s.replicas.Lock()
-	l.unpublishLocked(r, mark)
+	l.unpublishLocked(r, ids)
 	w := s.workerOf(r.shard)
 	w.retireGone(r, "the replica was removed from this store: "+reason)
 	s.replicas.Unlock()

@@ -24,7 +24,7 @@ func bare(t *testing.T, e *engine.Engine, shard base.ShardID, next base.ReplicaI
 			t.Fatalf("%s is still there: %+v", shard, st)
 		}
 	}
-	if mark, ok, err := e.Mark(shard); err != nil || !ok || mark != (engine.ReplicaMark{NextReplicaID: next}) {
+	if mark, ok, err := e.ReplicaIDs(shard); err != nil || !ok || mark != (engine.IDRecord{NextReplicaID: next}) {
 		t.Fatalf("mark %+v, %t, %v; want next %d", mark, ok, err, next)
 	}
 	it, err := e.NewIter(base.UserKey(nil), base.UserEnd(), false)
@@ -230,7 +230,7 @@ func TestAReplicaComesBackUnderANewIDOnly(t *testing.T) {
 	if d, _ := n.store.Descriptor(7); d.NextReplicaID != 6 {
 		t.Fatalf("descriptor %s", d)
 	}
-	if mark, _, _ := n.eng.Mark(7); mark.ReplicaID != 5 || mark.NextReplicaID < 6 {
+	if mark, _, _ := n.eng.ReplicaIDs(7); mark.ReplicaID != 5 || mark.NextReplicaID < 6 {
 		t.Fatalf("mark %+v", mark)
 	}
 }
@@ -435,7 +435,7 @@ func TestAStopAnswersAtAReplacedReplica(t *testing.T) {
 	a := newResponses(t)
 	c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	c.readIndex(n, 7, a, 0)
-	n.store.lifecycle.unpublish(n.store.replicas.lookup(7), engine.ReplicaMark{NextReplicaID: 5}, "for the test")
+	n.store.lifecycle.unpublish(n.store.replicas.lookup(7), engine.IDRecord{NextReplicaID: 5}, "for the test")
 	c.stop(n)
 	if a.missing() > 0 {
 		t.Fatalf("%d requests have no response", a.missing())

@@ -189,7 +189,7 @@ func (s *Store) SnapshotSource(ctx context.Context, shard base.ShardID, term, in
 		if r == nil || r.faulted.Load() != nil || r.lead.Load().term != term {
 			return SnapshotSource{}, fmt.Errorf("%s has no working replica of %s in term %d", s.cfg.Store, shard, term)
 		}
-		s.holds.awaitIndexes(ctx, []*replica{r}, func(int) uint64 { return index })
+		s.pauses.awaitIndexes(ctx, []*replica{r}, func(int) uint64 { return index })
 		if r.applied.Load() >= index {
 			return SnapshotSource{r}, nil
 		}
@@ -318,7 +318,7 @@ func (f *followerSnapshots) reportSnapshots(r *replica, ticks int) {
 	f.reports = keep
 }
 
-// Receiving snapshots. Accept: before any data is staged, the store checks marks, overlaps, epoch, term and space.
+// Receiving snapshots. Accept: before any data is staged, the store checks id records, overlaps, epoch, term and space.
 // Reserve: the same checks again, and from then on nobody else may take the range. Park: the replica, and those that
 // the snapshot subsumes, are parked. Ingest: one atomic step brings data, records and HardState, with the term of the
 // snapshot's leader and the matching vote (I8). Publish: a replica over the new state takes the place of the old one.
@@ -371,7 +371,7 @@ func (s *Store) AcceptSnapshot(m *engine.SnapshotMeta) error {
 			s.pool.Enqueue(uint64(m.Shard)) // its worker cleans up
 		}
 	}
-	err := s.lifecycle.checkMark(m.Shard, m.To, true)
+	err := s.lifecycle.checkIDRecord(m.Shard, m.To, true)
 	if err == nil {
 		s.replicas.Lock()
 		var own *replica
@@ -395,10 +395,10 @@ func (s *Store) AcceptSnapshot(m *engine.SnapshotMeta) error {
 	return s.installs.declined(m, err)
 }
 
-// declined counts a refusal, and turns a *MarkError into a *DeclinedError.
+// declined counts a refusal, and turns a *ReplicaIDError into a *DeclinedError.
 func (q *installs) declined(m *engine.SnapshotMeta, err error) error {
-	if mark, ok := err.(*MarkError); ok {
-		err = decline(m, "mark", 0, "%s", mark)
+	if ids, ok := err.(*ReplicaIDError); ok {
+		err = decline(m, "mark", 0, "%s", ids)
 	}
 	if d, ok := err.(*DeclinedError); ok {
 		q.store.metrics.declines.WithLabelValues(d.kind).Inc()
@@ -414,7 +414,7 @@ func decline(m *engine.SnapshotMeta, kind string, wait time.Duration, format str
 	}
 }
 
-// checkSnapshotLocked checks a snapshot against everything on this store except the marks. It returns the replica that
+// checkSnapshotLocked checks a snapshot against everything on this store except the id records. It returns the replica that
 // the snapshot is for, or nil if there is none, and the older replicas of other shards in its range, which are removed
 // with the install (I3).
 func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, inside []*replica, err error) {
@@ -553,7 +553,7 @@ func (q *installs) installSnapshot(m *engine.SnapshotMeta, st *engine.Staging, d
 	}
 	s.replicas.Unlock()
 	if err == nil {
-		err = s.lifecycle.checkMark(m.Shard, m.To, own != nil)
+		err = s.lifecycle.checkIDRecord(m.Shard, m.To, own != nil)
 	}
 	if err != nil {
 		s.lifecycle.endBoundary(in.op, err)
@@ -610,7 +610,7 @@ func (q *installs) ingest(in *install) {
 	in.setDataGoing(true)
 	state, err := s.engine.Install(engine.Install{
 		Staging: in.staging, Hard: hard, Subsume: subsumed(in.inside),
-		Mark: engine.ReplicaMark{ReplicaID: m.To, NextReplicaID: m.Desc.NextReplicaID},
+		IDs: engine.IDRecord{ReplicaID: m.To, NextReplicaID: m.Desc.NextReplicaID},
 	})
 	if err != nil {
 		in.setDataGoing(false)
@@ -633,8 +633,8 @@ func (in *install) setDataGoing(yes bool) {
 // subsumed lists the replicas that the ingest removes. Shards that were merged away never come back.
 func subsumed(inside []*replica) (out []engine.Removal) {
 	for _, r := range inside {
-		mark := engine.ReplicaMark{NextReplicaID: mergedAway}
-		out = append(out, engine.Removal{Shard: r.shard, Mark: mark, Desc: r.desc.Load()})
+		ids := engine.IDRecord{NextReplicaID: mergedAway}
+		out = append(out, engine.Removal{Shard: r.shard, IDs: ids, Desc: r.desc.Load()})
 	}
 	return out
 }
@@ -663,7 +663,7 @@ func (q *installs) publishInstalled(in *install, state engine.ReplicaState) erro
 	s := q.store
 	m := in.meta
 	for _, old := range in.inside {
-		s.lifecycle.unpublish(old, engine.ReplicaMark{NextReplicaID: mergedAway}, "merged into "+m.Shard.String())
+		s.lifecycle.unpublish(old, engine.IDRecord{NextReplicaID: mergedAway}, "merged into "+m.Shard.String())
 	}
 	r, err := s.lifecycle.newReplica(state)
 	if err != nil {

@@ -16,7 +16,7 @@ import (
 
 // Uninitialised replicas. A leader or candidate may write to a replica that this store does not have. If the replica
 // may exist, the message creates one that knows nothing but its id. It votes. It refuses appends, so that the leader
-// sends a snapshot. It never campaigns, since its configuration lists nobody. Its mark is synced before anything is
+// sends a snapshot. It never campaigns, since its configuration lists nobody. Its id record is synced before anything is
 // stepped, since it may vote, and a vote binds. Messages that arrive before that are dropped. After a crash boot loads
 // the replica as it is. Orphans finds a replica that is never sent a snapshot.
 
@@ -29,7 +29,7 @@ type newcomer struct {
 const (
 	// maxNewcomers is how many creations may be queued. Beyond that messages are dropped, and raft repeats them.
 	maxNewcomers = 1024
-	// maxTombstones is how many marks of removed replicas are cached, so that late messages cost no look-up.
+	// maxTombstones is how many id records of removed replicas are cached, so that late messages cost no look-up.
 	maxTombstones = 4096
 )
 
@@ -124,10 +124,10 @@ func (l *lifecycle) reserveNewcomer(op *boundary, n newcomer) bool {
 	if !free {
 		return false
 	}
-	switch err := l.checkMark(n.shard, n.id, false); err.(type) {
+	switch err := l.checkIDRecord(n.shard, n.id, false); err.(type) {
 	case nil:
 		return true
-	case *MarkError:
+	case *ReplicaIDError:
 		l.dropEarly(n.shard)
 		s.metrics.dropped("removed-replica")
 	default:
@@ -136,11 +136,11 @@ func (l *lifecycle) reserveNewcomer(op *boundary, n newcomer) bool {
 	return false
 }
 
-// publishUninitialised publishes an uninitialised replica whose mark is on disk.
+// publishUninitialised publishes an uninitialised replica whose id record is on disk.
 func (l *lifecycle) publishUninitialised(op *boundary, n newcomer) {
 	s := l.store
 	r, err := l.newReplica(engine.ReplicaState{
-		Shard: n.shard, Mark: engine.ReplicaMark{ReplicaID: n.id, NextReplicaID: n.id + 1},
+		Shard: n.shard, IDs: engine.IDRecord{ReplicaID: n.id, NextReplicaID: n.id + 1},
 	})
 	if err != nil {
 		s.log.Error("cannot open an uninitialised replica; restart the node to try again", "error", err)
@@ -154,12 +154,12 @@ func (l *lifecycle) publishUninitialised(op *boundary, n newcomer) {
 	l.stepEarly(r.shard)
 }
 
-// checkMark reads a shard's mark and returns a *MarkError if a replica with this id was removed and must not come back
+// checkIDRecord reads a shard's id record and returns a *ReplicaIDError if a replica with this id was removed and must not come back
 // (I1). The caller has reserved the shard. there says that the maps have a replica of the shard, which the caller deals
 // with. If only the disk has one, it could not be opened, and its vote must not be overwritten.
-func (l *lifecycle) checkMark(shard base.ShardID, id base.ReplicaID, there bool) error {
+func (l *lifecycle) checkIDRecord(shard base.ShardID, id base.ReplicaID, there bool) error {
 	s := l.store
-	m, ok, err := s.engine.Mark(shard)
+	m, ok, err := s.engine.ReplicaIDs(shard)
 	if err != nil {
 		return fmt.Errorf("create replica %s: %w", base.ReplicaName(shard, id), err)
 	}
@@ -174,14 +174,14 @@ func (l *lifecycle) checkMark(shard base.ShardID, id base.ReplicaID, there bool)
 	defer s.replicas.Unlock()
 	l.cacheTombstoneLocked(shard, m)
 	if id < m.NextReplicaID {
-		return &MarkError{Shard: shard, Replica: id, Next: m.NextReplicaID}
+		return &ReplicaIDError{Shard: shard, Replica: id, Next: m.NextReplicaID}
 	}
 	return nil
 }
 
-// cacheTombstoneLocked caches the mark of a removed replica. The cache only saves look-ups: what falls out of it is
+// cacheTombstoneLocked caches the id record of a removed replica. The cache only saves look-ups: what falls out of it is
 // found on disk before a replica is created.
-func (l *lifecycle) cacheTombstoneLocked(shard base.ShardID, m engine.ReplicaMark) {
+func (l *lifecycle) cacheTombstoneLocked(shard base.ShardID, m engine.IDRecord) {
 	if len(l.tombstones) >= maxTombstones {
 		for any := range l.tombstones {
 			delete(l.tombstones, any)

@@ -44,7 +44,7 @@ func (s *Store) proposeVerify(r *replica, rate uint64, done func(id, index uint6
 		done(0, 0, err)
 		return
 	}
-	if s.workerOf(r.shard).holds.has(r) {
+	if s.workerOf(r.shard).pauses.has(r) {
 		done(0, 0, &ChangeError{Shard: r.shard, Reason: heldReason, Retry: true})
 		return
 	}

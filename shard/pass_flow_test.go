@@ -256,7 +256,7 @@ func TestWritesWaitForAWeakFollowerOnlyIfTheQuorumNeedsIt(t *testing.T) {
 	for _, weak := range []base.StoreID{2, 3} { // Raft addresses its followers in this order
 		c := newCluster(t, 3, func(cfg *Config) {
 			cfg.MayLead = func(s base.StoreID) bool { return s != weak }
-			cfg.Compaction.FloorBytes = 16 << 20
+			cfg.Compaction.MinBytes = 16 << 20
 		})
 		c.create(desc(7, "", "", 1, 2, 3))
 		leader, a, sent := c.nodes[1], newResponses(t), int64(0)

@@ -211,14 +211,14 @@ func TestARemovedReplicaIsNotCreatedAgainAfterARestart(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.nodes[1]
 	b := n.eng.NewBatch()
-	b.SetMark(7, engine.ReplicaMark{NextReplicaID: 5})
+	b.SetIDRecord(7, engine.IDRecord{NextReplicaID: 5})
 	if err := n.eng.Commit(b, true); err != nil {
 		t.Fatal(err)
 	}
 	b.Close()
 	c.crash(n, 0)
 	c.start(n)
-	var mark *MarkError
+	var mark *ReplicaIDError
 	if err := n.store.Create(desc(7, "a", "c", 1), nil, false); !errors.As(err, &mark) || mark.Next != 5 {
 		t.Fatalf("create: %v", err)
 	}

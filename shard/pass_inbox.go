@@ -244,7 +244,7 @@ func callAndWait[A, B any](
 	var call func(*replica)
 	call = func(r *replica) {
 		// C5. A merge that has frozen its right shard is in flight, and a view waits for its end.
-		if what == commitMergeName || what == abortMergeName || !s.workerOf(shard).holds.postpone(r, call) {
+		if what == commitMergeName || what == abortMergeName || !s.workerOf(shard).pauses.postpone(r, call) {
 			start(r, done)
 		}
 	}

@@ -172,11 +172,11 @@ type heldNotices struct {
 	due time.Duration
 }
 
-// holdNotices removes the commit notices that can wait from the messages of a Ready that needs no sync. It works in
+// delayNotices removes the commit notices that can wait from the messages of a Ready that needs no sync. It works in
 // place.
-func (o *outbox) holdNotices(r *replica, msgs []raftpb.Message, committed []raftpb.Entry) []raftpb.Message {
+func (o *outbox) delayNotices(r *replica, msgs []raftpb.Message, committed []raftpb.Entry) []raftpb.Message {
 	rw := &r.worker
-	if o.w.store.cfg.CommitNotice <= 0 || !rw.leads || !plain(committed) || o.w.holds.has(r) || o.w.store.feeds.mayChangeWatched(r, committed) {
+	if o.w.store.cfg.CommitNotice <= 0 || !rw.leads || !plain(committed) || o.w.pauses.has(r) || o.w.store.feeds.mayChangeWatched(r, committed) {
 		return msgs
 	}
 	if wire.BeginsFenced(committed[len(committed)-1].Data) { // a follower serves no reads of the keyspace until it has applied the batch
@@ -188,7 +188,7 @@ func (o *outbox) holdNotices(r *replica, msgs []raftpb.Message, committed []raft
 	for i := range msgs {
 		m := &msgs[i]
 		if m.Type == raftpb.MsgApp && len(m.Entries) == 0 && m.Index == last && m.Term == rw.term && m.Commit <= seen {
-			o.holdNotice(r, m)
+			o.delayNotice(r, m)
 			continue
 		}
 		kept = append(kept, *m)
@@ -207,7 +207,7 @@ func plain(ents []raftpb.Entry) bool {
 	return len(ents) > 0
 }
 
-func (o *outbox) holdNotice(r *replica, m *raftpb.Message) {
+func (o *outbox) delayNotice(r *replica, m *raftpb.Message) {
 	rw := &r.worker
 	held := notice{to: m.To, term: m.Term, index: m.Index, logTerm: m.LogTerm, commit: m.Commit}
 	at := slices.IndexFunc(rw.notices, func(n notice) bool { return n.to == m.To })

@@ -123,11 +123,11 @@ func TestTheCommitOfEntriesThatAreNotSeenYetIsToldAtOnce(t *testing.T) {
 	held := r.worker.notices[0].message(r.id)
 	h := wire.EntryHeader{Kind: wire.EntryData, Count: 1, Timestamp: 1}
 	committed := []raftpb.Entry{{Index: held.Commit, Term: held.Term, Data: h.Append(nil)}}
-	if msgs := w.out.holdNotices(r, []raftpb.Message{held}, committed); len(msgs) > 0 {
+	if msgs := w.out.delayNotices(r, []raftpb.Message{held}, committed); len(msgs) > 0 {
 		t.Fatal("not held")
 	}
 	held.Commit++
-	if msgs := w.out.holdNotices(r, []raftpb.Message{held}, committed); len(msgs) != 1 {
+	if msgs := w.out.delayNotices(r, []raftpb.Message{held}, committed); len(msgs) != 1 {
 		t.Fatal("held, though it tells of an entry that nobody has looked at")
 	}
 }

@@ -184,7 +184,7 @@ func (w *worker) heartbeatNow(r *replica, store base.StoreID) {
 // isLong reports whether the log is over its budget. The log of a quiesced replica is not cut.
 func (c *logCompactor) isLong(r *replica) bool {
 	bytes := r.worker.log.Bytes()
-	return bytes > min(c.w.store.cfg.Compaction.FloorBytes, c.logLevel) && bytes > c.budget(r)
+	return bytes > min(c.w.store.cfg.Compaction.MinBytes, c.logLevel) && bytes > c.budget(r)
 }
 
 // count updates the sum of the log sizes. The log of a quiesced replica does not change.

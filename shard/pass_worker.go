@@ -62,7 +62,7 @@ type worker struct {
 	orphanLimit  int    // checks for timeouts after which the writes of a lost leadership are answered, if no leader is known
 	turns        uint64 // ticks that were taken
 	strains      strains
-	holds        heldLeaders
+	pauses       heldLeaders
 	deferred     deferredApplies
 	steady       steadyReplicas
 
@@ -96,7 +96,7 @@ func newWorker(s *Store, i int) *worker {
 		applier:     newApplyWorker(s),
 		orphanLimit: max(2*s.cfg.ElectionTick, int(orphanTime/s.cfg.Tick)),
 	}
-	w.logs.w, w.out.w, w.transfers.w, w.strains.w, w.holds.w, w.deferred.w = w, w, w, w, w, w
+	w.logs.w, w.out.w, w.transfers.w, w.strains.w, w.pauses.w, w.deferred.w = w, w, w, w, w, w
 	w.flows = newFlowControl(w)
 	w.steady = steadyReplicas{w: w, settle: ackTicks}
 	w.queue = wakeQueue{w: w, wakeBatch: wakeBatch, electionDue: never}
@@ -541,7 +541,7 @@ func (w *worker) step(r *replica) {
 func (w *worker) stepMessages(r *replica) {
 	for i := range w.msgs {
 		m := &w.msgs[i]
-		if len(w.holds.shares) > 0 && w.holds.delays(r, m) {
+		if len(w.pauses.shares) > 0 && w.pauses.delays(r, m) {
 			continue
 		}
 		r.learnPeer(base.ReplicaID(m.msg.From), m.store)
@@ -592,7 +592,7 @@ func (w *worker) ready(r *replica) bool {
 		last = rw.disk.Write(rd.Entries)
 	}
 	if stores || hard {
-		w.holds.noteEntries(r)
+		w.pauses.noteEntries(r)
 	}
 	exclusive := rw.disk.Syncing() && (w.store.cfg.NoOverlap || rw.disk.Exclusive(&rd, termOrVote, rw.leads))
 	if hard {
@@ -644,7 +644,7 @@ func (w *worker) ready(r *replica) bool {
 		// The commit index alone is not worth a write: the leader of the next term finds it again, and boot raises it
 		// to the applied index (R3). For the exception see keepsCommit.
 		if !exclusive {
-			rd.Messages = w.out.holdNotices(r, rd.Messages, rd.CommittedEntries)
+			rd.Messages = w.out.delayNotices(r, rd.Messages, rd.CommittedEntries)
 		}
 		r.hasNotices.Store(len(rw.notices) > 0)
 	}
@@ -719,8 +719,8 @@ func (w *worker) finish(r *replica) {
 	if rd.committed = rw.disk.Durable(rd.committed); len(rd.committed) > 0 && w.overApply(r) {
 		rd.committed = nil
 	}
-	if len(w.holds.shares) > 0 {
-		rd.committed = w.holds.applicable(r, rd.committed)
+	if len(w.pauses.shares) > 0 {
+		rd.committed = w.pauses.applicable(r, rd.committed)
 	}
 	rw.withheld = len(rd.committed) < offered
 	if n := len(rd.committed); n > 0 {

@@ -24,7 +24,7 @@ import (
 //
 // CommitMerge. Ask: L's leader checks the command against its own replicas of both shards. Propose: one boundary entry.
 // Apply: R's replica on each store is parked. Commit: one synced batch with L's new descriptor and applied state, R's
-// sessions, which now belong to L, and R's mark, by which R never comes back. R's records go, and its data stays where
+// sessions, which now belong to L, and R's id record, by which R never comes back. R's records go, and its data stays where
 // it is. Publish: R vanishes and L grows under one lock, and requests that wait at R are sent to L. A crash before
 // Commit leaves both shards, R frozen, and the entry in L's log. A crash after it leaves L alone.
 //
@@ -165,7 +165,7 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 	s := l.store
 	s.replicas.Lock()
-	l.unpublishLocked(r, engine.ReplicaMark{NextReplicaID: engine.MergedAway})
+	l.unpublishLocked(r, engine.IDRecord{NextReplicaID: engine.MergedAway})
 	ownLocked()
 	// No write behind the freeze had an effect or ever will, so requests that still wait get a definite response.
 	response := wire.Response{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, left.desc.Load())}

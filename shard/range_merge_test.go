@@ -126,7 +126,7 @@ func (c *cluster) untilMerged(right base.ShardID, wide *base.Descriptor) {
 		return all
 	})
 	c.each(func(n *testNode) {
-		if m, _, err := n.eng.Mark(right); err != nil || m != (engine.ReplicaMark{NextReplicaID: engine.MergedAway}) {
+		if m, _, err := n.eng.ReplicaIDs(right); err != nil || m != (engine.IDRecord{NextReplicaID: engine.MergedAway}) {
 			c.t.Errorf("%s: mark of %s is %+v, %v", n.id, right, m, err)
 		}
 	})

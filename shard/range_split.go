@@ -29,7 +29,7 @@ import (
 //	nothing                             the replica is created
 //	uninitialised, the same replica     the replica is created and keeps term and vote, which still bind it
 //	initialised                         it came by a snapshot, and is kept
-//	a mark or a replica above its id    it was removed in the meantime: the half is dropped, with its data
+//	a higher id, recorded or present    it was removed in the meantime: the half is dropped, with its data
 
 // SplitSide requests one right-hand shard. The shard starts at the routing key Start, and ends at the next side's start or at the
 // end of the original shard. Share is its fraction of the statistics, in millionths.
@@ -289,16 +289,16 @@ const (
 // uninitialised replica of it is parked.
 func (l *lifecycle) fateOf(right *base.Descriptor, id base.ReplicaID) (halfFate, raftpb.HardState, error) {
 	none := raftpb.HardState{}
-	mark, ok, err := l.store.engine.Mark(right.Shard)
+	ids, ok, err := l.store.engine.ReplicaIDs(right.Shard)
 	if err != nil {
 		return 0, none, err
 	}
 	switch {
 	case !ok:
 		return halfMade, none, nil
-	case mark.ReplicaID == 0 && id < mark.NextReplicaID:
+	case ids.ReplicaID == 0 && id < ids.NextReplicaID:
 		return halfDropped, none, nil
-	case mark.ReplicaID == 0:
+	case ids.ReplicaID == 0:
 		return halfMade, none, nil
 	}
 	old, _, err := l.store.engine.ReplicaState(right.Shard)
@@ -307,12 +307,12 @@ func (l *lifecycle) fateOf(right *base.Descriptor, id base.ReplicaID) (halfFate,
 		return 0, none, err
 	case old.Desc != nil:
 		return halfKept, none, nil
-	case mark.ReplicaID > id:
+	case ids.ReplicaID > id:
 		return halfDropped, none, nil
-	case mark.ReplicaID < id:
+	case ids.ReplicaID < id:
 		// This descriptor is the first of the shard, so no descriptor ever listed the older replica.
 		return 0, none, fmt.Errorf("this store holds replica %s, which is older than the shard",
-			base.ReplicaName(right.Shard, mark.ReplicaID))
+			base.ReplicaName(right.Shard, ids.ReplicaID))
 	}
 	return halfMade, old.Hard, nil
 }

@@ -22,14 +22,15 @@ import (
 // These Prepares must not wait instead. Their batches may hold stamped locks in other shards, for which the same cut is waiting.
 
 // Drain waits until the reserved shards have resolved the stamped puts that are prepared now, and may get keys in spans. If refuse is
-// set, the shards prepare no more of them until Resume, but for at most MaxHold. Only the descriptions of the shards prove that none is left.
+// set, the shards prepare no more of them until Resume, but for at most MaxPause. Only the descriptions of the shards prove
+// that none is left.
 func (res *Reservation) Drain(ctx context.Context, spans wire.Spans, refuse bool) error {
 	type leader struct {
 		r    *replica
 		last uint64 // of its log; with refuse, no later entry prepares such a put
 	}
 	s, byWorker := res.store, make([][]leader, len(res.shares))
-	deadline := s.clock.Boot() + MaxHold
+	deadline := s.clock.Boot() + MaxPause
 	if err := res.onShares(ctx, func(w *worker, p *reservedShare) error {
 		if refuse {
 			p.drained, p.drainedUntil = spans, deadline
@@ -49,7 +50,7 @@ func (res *Reservation) Drain(ctx context.Context, spans wire.Spans, refuse bool
 		replicas[i] = l.r
 	}
 	if refuse {
-		s.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return leaders[i].last })
+		s.pauses.awaitIndexes(ctx, replicas, func(i int) uint64 { return leaders[i].last })
 	}
 
 	responses, open := make(responseQueue, len(replicas)), 0

@@ -216,7 +216,7 @@ func (w *worker) askIndex(r *replica) {
 	ctx = binary.BigEndian.AppendUint64(ctx, w.store.cfg.Incarnation)
 	ctx = binary.BigEndian.AppendUint64(ctx, w.store.contexts.Add(1))
 	rw.indexes = append(rw.indexes, readIndex{ctx: ctx, at: w.now, reqs: rw.reads})
-	markReads(rw.reads, func(t *Trace) *mark { return &t.proposed }, w.now)
+	traceReads(rw.reads, func(t *Trace) *instant { return &t.proposed }, w.now)
 	rw.reads = nil
 	rw.rn.ReadIndex(ctx)
 	w.store.metrics.readIndexes.Inc()
@@ -237,7 +237,7 @@ func (w *worker) confirm(r *replica, rs *raft.ReadState) {
 		if len(rw.reads) > 0 {
 			w.store.pool.Enqueue(uint64(r.shard))
 		}
-		markReads(reqs, func(t *Trace) *mark { return &t.committed }, w.now)
+		traceReads(reqs, func(t *Trace) *instant { return &t.committed }, w.now)
 		r.awaitApplied(rs.Index, reqs)
 		return
 	}
@@ -326,7 +326,7 @@ func (r *replica) readyReads(reqs []ReadRequest) {
 	}
 	r.store.metrics.readyReads.Add(float64(len(reqs)))
 	if slices.ContainsFunc(reqs, func(q ReadRequest) bool { return q.Trace != nil }) {
-		markReads(reqs, func(t *Trace) *mark { return &t.applied }, r.store.clock.Boot())
+		traceReads(reqs, func(t *Trace) *instant { return &t.applied }, r.store.clock.Boot())
 	}
 	r.completeReads(reqs, wire.Response{Code: wire.OK})
 }

@@ -58,7 +58,7 @@ func (res *Reservation) shareOf(w *worker) *reservedShare {
 	}
 	if !p.joined {
 		p.leaders = make(map[*replica]*reservedLeader)
-		w.holds.join(p)
+		w.pauses.join(p)
 	}
 	return p
 }
@@ -67,15 +67,15 @@ func (res *Reservation) shareOf(w *worker) *reservedShare {
 // returns them, and how long the caller has to let them cool down before Pause (C4). A shard with unapplied commits has only its Desc,
 // and Pause returns the cool-down. Add may be repeated, but adds nothing after Pause.
 func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard, time.Duration, error) {
-	replicas := res.store.holds.leadersOf(spans)
+	replicas := res.store.pauses.leadersOf(spans)
 	if len(replicas) == 0 {
 		return nil, 0, nil
 	}
 	shards, coolDowns := make([]HeldShard, len(replicas)), make([]time.Duration, len(replicas))
 	intents := make([]uint64, len(replicas))
-	if err := res.store.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
+	if err := res.store.pauses.onReplicas(ctx, replicas, func(w *worker, i int) {
 		r, p := replicas[i], res.shareOf(w)
-		if p == nil || p.paused || !w.holds.mayReserve(p, r) {
+		if p == nil || p.paused || !w.pauses.mayReserve(p, r) {
 			return
 		}
 		l, again := p.leaders[r]
@@ -91,15 +91,15 @@ func (res *Reservation) Add(ctx context.Context, spans wire.Spans) ([]HeldShard,
 			l.held = HeldShard{Desc: r.desc.Load()}
 			p.markWritten(l)
 		}
-		shards[i], coolDowns[i] = l.held, w.holds.coolDownOf(r)
+		shards[i], coolDowns[i] = l.held, w.pauses.coolDownOf(r)
 	}); err != nil {
 		return nil, 0, err
 	}
-	res.store.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return intents[i] })
+	res.store.pauses.awaitIndexes(ctx, replicas, func(i int) uint64 { return intents[i] })
 	return slices.DeleteFunc(shards, func(h HeldShard) bool { return h.Desc == nil }), slices.Max(coolDowns), nil
 }
 
-// Pause stops the writes of the reserved shards for at most MaxHold. Once their commits are applied here, it returns the shards
+// Pause stops the writes of the reserved shards for at most MaxPause. Once their commits are applied here, it returns the shards
 // for which the result of Add is outdated. The store's followers in the spans of followed stop applying entries, until Pin or End.
 func (res *Reservation) Pause(ctx context.Context, followed wire.Spans) ([]HeldShard, error) {
 	type draining struct {
@@ -129,9 +129,9 @@ func (res *Reservation) Pause(ctx context.Context, followed wire.Spans) ([]HeldS
 	for i, l := range all {
 		replicas[i] = l.r
 	}
-	res.store.holds.awaitIndexes(ctx, replicas, func(i int) uint64 { return all[i].index })
+	res.store.pauses.awaitIndexes(ctx, replicas, func(i int) uint64 { return all[i].index })
 	shards := make([]HeldShard, len(all))
-	if err := res.store.holds.onReplicas(ctx, replicas, func(_ *worker, i int) {
+	if err := res.store.pauses.onReplicas(ctx, replicas, func(_ *worker, i int) {
 		if l := all[i]; l.describe(l.index) {
 			shards[i] = l.held
 		}
@@ -182,7 +182,7 @@ func (res *Reservation) resume(w *worker, p *reservedShare) {
 	if !p.paused || p.resumed {
 		return
 	}
-	w.holds.resume(p)
+	w.pauses.resume(p)
 	for took := int64(w.now - p.since); len(p.leaders) > 0; {
 		if longest := res.paused.Load(); took <= longest || res.paused.CompareAndSwap(longest, took) {
 			return
@@ -267,7 +267,7 @@ func (res *Reservation) notifyFollowers(ctx context.Context) error {
 		return err
 	}
 	replicas := slices.Concat(byWorker...)
-	return res.store.holds.onReplicas(ctx, replicas, func(w *worker, i int) {
+	return res.store.pauses.onReplicas(ctx, replicas, func(w *worker, i int) {
 		if r := replicas[i]; leadsHere(r) {
 			w.out.endNotices(r, true)
 		}
@@ -280,7 +280,7 @@ func (res *Reservation) notifyFollowers(ctx context.Context) error {
 func (res *Reservation) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
 	limit := func(limits map[base.ShardID]uint64) error {
 		return res.onShares(ctx, func(w *worker, p *reservedShare) error {
-			w.holds.limit(p, limits)
+			w.pauses.limit(p, limits)
 			return nil
 		})
 	}
@@ -295,14 +295,14 @@ func (res *Reservation) Pin(ctx context.Context, at []Position) (*engine.MultiVi
 	if err := res.notifyFollowers(ctx); err != nil {
 		return nil, nil, err
 	}
-	return res.store.holds.pin(ctx, at)
+	return res.store.pauses.pin(ctx, at)
 }
 
 // End ends the reservation and its pause. It waits until the workers know, or ctx ends.
 func (res *Reservation) End(ctx context.Context) {
 	_ = res.onShares(ctx, func(w *worker, p *reservedShare) error { // a second End has nothing to do
 		res.resume(w, p)
-		w.holds.leave(p)
+		w.pauses.leave(p)
 		return nil
 	})
 }

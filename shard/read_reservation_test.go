@@ -124,7 +124,7 @@ func TestAReservationThatWasBrokenIsNotConfirmed(t *testing.T) {
 	outlasted.pause()
 	began := lead.Boot()
 	c.put(7, "a", "2")
-	if took := lead.Boot() - began; took < MaxHold || took > 2*MaxHold {
+	if took := lead.Boot() - began; took < MaxPause || took > 2*MaxPause {
 		t.Errorf("a pause that nobody has ended has lasted %s", took)
 	}
 	if outlasted.resume() == nil {
@@ -160,7 +160,7 @@ func TestChangesOfAReservedShardWaitForItsEnd(t *testing.T) {
 		left, rights, err := lead.store.Split(t.Context(), 7, d.Epoch, []SplitSide{side(8, "m")})
 		split <- splitResult{left, rights, err}
 	}()
-	c.soon("the split waits", func() bool { return len(lead.store.workerOf(7).holds.postponed) > 0 })
+	c.soon("the split waits", func() bool { return len(lead.store.workerOf(7).pauses.postponed) > 0 })
 	c.ticks(3)
 	late, shards := c.reserve(lead)
 	if len(split) > 0 || len(shards) > 0 {

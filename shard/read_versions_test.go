@@ -160,7 +160,7 @@ func TestLoggedCoversWritesWhoseVersionsComeFromElsewhere(t *testing.T) {
 
 func TestLoggedCoversTheAppliedStateAfterARestartAndASnapshot(t *testing.T) {
 	c, leader := liveShard(t, func(cfg *Config) {
-		cfg.Compaction = Compaction{FloorBytes: 2 << 10, ShardCapBytes: 8 << 10, Factor: 1}
+		cfg.Compaction = Compaction{MinBytes: 2 << 10, ShardCapBytes: 8 << 10, Factor: 1}
 	})
 	behind := c.nodes[leader.id%3+1]
 	c.net.Isolate(behind.id)

@@ -41,7 +41,7 @@ type Store struct {
 	ingestions ingestions
 	faults     faults
 	feeds      feeds
-	holds      holds
+	pauses     pauses
 	locks      locks
 	merges     merges
 	space      *space.Policy
@@ -137,7 +137,7 @@ func (s *Store) initParts() {
 	s.admissions.init(s)
 	s.asks.init(s)
 	s.lifecycle.init(s)
-	s.faults.store, s.holds.store, s.merges.store = s, s, s
+	s.faults.store, s.pauses.store, s.merges.store = s, s, s
 	s.ceiling.store, s.ceiling.wake = s, make(chan struct{}, 1)
 	s.installs = installs{store: s, wake: make(chan struct{}, 1)}
 	s.peerStores.store, s.peerStores.supporters.held = s, make(map[base.StoreID]bool)

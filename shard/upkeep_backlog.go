@@ -90,7 +90,7 @@ func (c *logCompactor) setBacklog(r *replica, index uint64) {
 
 // assumeBacklog is for a replica that has just been loaded. It may have had a backlog before the restart.
 func (c *logCompactor) assumeBacklog(r *replica) {
-	if r.logBytes() > c.w.store.cfg.Compaction.FloorBytes {
+	if r.logBytes() > c.w.store.cfg.Compaction.MinBytes {
 		first, _ := r.worker.log.Bounds()
 		c.setBacklog(r, first-1)
 	}
@@ -103,7 +103,7 @@ func (c *logCompactor) updateBacklog(r *replica) {
 		index, away := c.findBacklog(r)
 		// The next append tells the followers, but an idle shard has none. A member that is only slow does not justify a heartbeat.
 		begins := rw.backlog == nil && away
-		frees := rw.backlog != nil && index == 0 && c.w.store.claims.bytesOf(r) > c.w.store.cfg.Compaction.FloorBytes
+		frees := rw.backlog != nil && index == 0 && c.w.store.claims.bytesOf(r) > c.w.store.cfg.Compaction.MinBytes
 		if (begins || frees) && rw.awake() {
 			c.w.wake(r)
 		} else if begins || frees {
@@ -305,7 +305,7 @@ func (q *claims) decide(clk clock.Clock) {
 			c.backlog.refused.Store(refused)
 			if refused {
 				granted, lacked = granted-c.logBytes, lacked-c.lacked
-				q.mu.refusing, excess = true, excess || c.logBytes > q.cfg.FloorBytes
+				q.mu.refusing, excess = true, excess || c.logBytes > q.cfg.MinBytes
 				continue
 			}
 			room -= c.logBytes

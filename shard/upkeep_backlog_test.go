@@ -35,7 +35,7 @@ type absence struct {
 func newAbsence(t *testing.T, leader base.StoreID, storeCap uint64) *absence {
 	a := &absence{has: map[base.ShardID]uint64{}, random: rand.NewChaCha8([32]byte{})}
 	a.cluster = newCluster(t, 3, func(cfg *Config) {
-		cfg.Compaction = Compaction{FloorBytes: absenceFloor, SpareBytes: 8 << 10, SurplusBytes: absenceSurplus, StoreCapBytes: storeCap}
+		cfg.Compaction = Compaction{MinBytes: absenceFloor, SpareBytes: 8 << 10, SurplusBytes: absenceSurplus, StoreCapBytes: storeCap}
 	})
 	a.each(func(n *testNode) {
 		b, random, value := n.eng.NewBatch(), rand.NewChaCha8([32]byte{1}), make([]byte, 200)
@@ -259,7 +259,7 @@ func TestAfterDownAfterLogsAreGivenUpOneByOne(t *testing.T) {
 }
 
 func TestACatchUpLeavesHalfOfAStoresWriteRateToNewWrites(t *testing.T) {
-	c := newCluster(t, 3, func(cfg *Config) { cfg.Compaction.FloorBytes = 16 << 20 })
+	c := newCluster(t, 3, func(cfg *Config) { cfg.Compaction.MinBytes = 16 << 20 })
 	c.createLedByOne(1)
 	lead, value := c.nodes[1], strings.Repeat("v", 32<<10)
 	c.stop(c.nodes[3])

@@ -82,7 +82,7 @@ func (c *catchUpTest) wantAbandoned(want float64) {
 
 func (c *catchUpTest) wantShortLog() {
 	c.t.Helper()
-	if first, last, bytes := c.lead.log(7); bytes > 2*c.lead.store.cfg.Compaction.FloorBytes {
+	if first, last, bytes := c.lead.log(7); bytes > 2*c.lead.store.cfg.Compaction.MinBytes {
 		c.t.Fatalf("the leader keeps %d bytes, entries %d to %d", bytes, first, last)
 	}
 }

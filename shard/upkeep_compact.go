@@ -33,7 +33,7 @@ import (
 
 // Compaction says how much of the Raft logs is kept. Sizes are in bytes.
 type Compaction struct {
-	FloorBytes    uint64 // every log may have so much: 1 MiB
+	MinBytes      uint64 // every log may have so much: 1 MiB
 	ShardCapBytes uint64 // no log has more, except for a snapshot and the catch-up after it: no limit
 	StoreCapBytes uint64 // nor have all together: no limit but the free space
 	SpareBytes    uint64 // of all logs that are written to together, if nobody is known to need more: 32 MiB
@@ -49,7 +49,7 @@ type Compaction struct {
 }
 
 func (c Compaction) withDefaults() Compaction {
-	orElse(&c.FloorBytes, defaults.LogFloorBytes)
+	orElse(&c.MinBytes, defaults.LogFloorBytes)
 	orElse(&c.SurplusBytes, cmp.Or(c.StoreCapBytes, 1<<30))
 	orElse(&c.ShardCapBytes, math.MaxUint64)
 	orElse(&c.StoreCapBytes, math.MaxUint64)
@@ -129,15 +129,15 @@ func (c *logCompactor) truncation(r *replica) (first, to uint64, conf *raftpb.Co
 		return first, to, conf
 	}
 	bytes := rw.log.Bytes()
-	if bytes <= min(cfg.Compaction.FloorBytes, c.logLevel, c.spareLevel) {
+	if bytes <= min(cfg.Compaction.MinBytes, c.logLevel, c.spareLevel) {
 		return 0, 0, nil
 	}
-	budget := min(cfg.Compaction.FloorBytes, c.logLevel)
+	budget := min(cfg.Compaction.MinBytes, c.logLevel)
 	if bytes > budget { // a smaller log is within every budget, which saves an estimate of the shard's size
 		budget = c.budget(r)
 	}
 	if rw.backlogIsRefused() {
-		budget = min(budget, cfg.Compaction.FloorBytes)
+		budget = min(budget, cfg.Compaction.MinBytes)
 	}
 	if keep := min(budget, c.spareLevel); keep < budget && bytes > keep {
 		if first, to, conf = c.truncationFor(r, keep, true); conf != nil {
@@ -199,7 +199,7 @@ func (c *logCompactor) commitTruncations() {
 func (c *logCompactor) budget(r *replica) uint64 {
 	cfg := &c.w.store.cfg.Compaction
 	if c.w.store.space.Level() != engine.SpaceOK {
-		return min(cfg.FloorBytes, c.logLevel)
+		return min(cfg.MinBytes, c.logLevel)
 	}
 	most := c.logLevel
 	if r.worker.backlogIsGranted() {
@@ -207,7 +207,7 @@ func (c *logCompactor) budget(r *replica) uint64 {
 	}
 	r.sizeNow(c.w.now)
 	// Only the tables count: a few keys that are written over and over are no reason for a longer log.
-	return min(max(cfg.FloorBytes, r.size.TableBytes()*cfg.Factor), most)
+	return min(max(cfg.MinBytes, r.size.TableBytes()*cfg.Factor), most)
 }
 
 // mayTruncate returns the highest index that may be truncated. With spare set, no member may lack a truncated entry,
@@ -329,7 +329,7 @@ func (c *logCompactor) levelSpare() {
 	}
 	c.spareLevel = cfg.ShardCapBytes
 	if limit := cfg.SpareBytes / uint64(len(c.w.store.workers)); total > limit {
-		c.spareLevel = max(level(sizes, limit), min(cfg.FloorBytes, leastSpare))
+		c.spareLevel = max(level(sizes, limit), min(cfg.MinBytes, leastSpare))
 	}
 }
 

@@ -21,7 +21,7 @@ import (
 // small is a budget that a test fills with a few hundred writes.
 func small(cfg *Config) {
 	cfg.EntryBytes = 1
-	cfg.Compaction = Compaction{FloorBytes: 16 << 10, ShardCapBytes: 64 << 10, StoreCapBytes: 1 << 20, Factor: 4}
+	cfg.Compaction = Compaction{MinBytes: 16 << 10, ShardCapBytes: 64 << 10, StoreCapBytes: 1 << 20, Factor: 4}
 }
 
 // fill writes about so many bytes through the leader, all in entries of about half a KiB.
@@ -136,7 +136,7 @@ func TestAnActiveFollowerThatLagsIsFedFromTheLogWithinTheBudget(t *testing.T) {
 // roomy is a budget of which little may be spare.
 func roomy(cfg *Config) {
 	cfg.EntryBytes = 1
-	cfg.Compaction = Compaction{FloorBytes: 256 << 10, ShardCapBytes: 1 << 20, StoreCapBytes: 2 << 20, SpareBytes: 32 << 10}
+	cfg.Compaction = Compaction{MinBytes: 256 << 10, ShardCapBytes: 1 << 20, StoreCapBytes: 2 << 20, SpareBytes: 32 << 10}
 }
 
 // installs counts the snapshots that all stores have installed.
@@ -146,7 +146,7 @@ func (c *cluster) installs() (n float64) {
 }
 
 func TestALogThatAllMembersHaveIsKeptShort(t *testing.T) {
-	c := newLeaselessCluster(t, 3, roomy) // a replica that sleeps keeps up to FloorBytes
+	c := newLeaselessCluster(t, 3, roomy) // a replica that sleeps keeps up to MinBytes
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.settled()
 	for range 15 {
@@ -179,7 +179,7 @@ func TestALogThatAStoppedMemberLacksIsKept(t *testing.T) {
 	}{{"follower", 3}, {"leader", 1}} {
 		t.Run(c.name, func(t *testing.T) {
 			stop := c.stop
-			c := newLeaselessCluster(t, 3, roomy) // a replica that sleeps keeps up to FloorBytes
+			c := newLeaselessCluster(t, 3, roomy) // a replica that sleeps keeps up to MinBytes
 			c.create(desc(7, "", "", 1, 2, 3))
 			c.leads(7, 1)
 			c.settled()
@@ -328,7 +328,7 @@ func TestNothingIsTruncatedThatIsNotApplied(t *testing.T) {
 func TestTheStoreCapLowersTheLargestLogsFirst(t *testing.T) {
 	c := newCluster(t, 1, func(cfg *Config) {
 		small(cfg)
-		cfg.Compaction.FloorBytes, cfg.Compaction.StoreCapBytes = 64<<10, 96<<10
+		cfg.Compaction.MinBytes, cfg.Compaction.StoreCapBytes = 64<<10, 96<<10
 	})
 	sizes := map[base.ShardID]int{10: 4 << 10, 11: 8 << 10, 12: 60 << 10, 13: 60 << 10}
 	for i, id := range []base.ShardID{10, 11, 12, 13} {

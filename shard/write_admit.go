@@ -157,13 +157,13 @@ func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now tim
 	case g.store.cfg.NoAdmission || !r.lead.Load().leads:
 		return resp, true, false
 	case req.Low:
-		return g.holdLow(r, req, now)
+		return g.delayLow(r, req, now)
 	}
 	g.noteForeground(now)
 	if !g.limiting.Load() {
 		return resp, true, false
 	}
-	return g.holdBack(r, req, now)
+	return g.delayWrite(r, req, now)
 }
 
 // behind is the response to a write that would wait too long for the write rate limit of a store.
@@ -176,8 +176,8 @@ func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Durat
 		"write more slowly, or see shardctl why writes", slowest, shard, wait.Round(time.Millisecond))
 }
 
-// holdBack is receive for a foreground write while there are write rate limits.
-func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
+// delayWrite is receive for a foreground write while there are write rate limits.
+func (g *admissions) delayWrite(r *replica, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
 	s, d, size := g.store, r.desc.Load(), int64(len(req.Raw))
 	var few [4]base.StoreID
 	spared := g.appendSpared(few[:0], d)

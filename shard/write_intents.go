@@ -32,7 +32,7 @@ func (s *Store) Intend(op *wire.Op) *Intent {
 	if r == nil || !r.serves(op, op.Version) || !s.Trusts(op.At) || wire.Placeholders(op.Value) != nil {
 		return nil
 	}
-	in := &Intent{store: s, pauses: s.workerOf(r.shard).holds.ended.Load(), response: make(chan wire.Response, 1)}
+	in := &Intent{store: s, pauses: s.workerOf(r.shard).pauses.ended.Load(), response: make(chan wire.Response, 1)}
 	in.lock = r.isolation.Intend(op.Footprint(), op.Value, op.At)
 	if in.lock == nil {
 		return nil
@@ -74,7 +74,7 @@ func (w *worker) admitsIntent(r *replica, req *WriteRequest, ops []byte, term ui
 		return true
 	}
 	req.Deadline = math.MaxInt64 // the keys stay locked as long as the entry may commit
-	return in.pauses == w.holds.ended.Load() && !w.holds.isReserved(r) && in.lock.Admit(ops, term)
+	return in.pauses == w.pauses.ended.Load() && !w.pauses.isReserved(r) && in.lock.Admit(ops, term)
 }
 
 // intentsIndex returns an index up to which a leader's log has all intents that are proposed and not applied, or 0. It runs on the worker.

@@ -109,7 +109,7 @@ func TestACutIncludesAnIntentInFlightOrFails(t *testing.T) {
 			r := lead.store.replicas.serving(lockedShard)
 			for reserved := false; !reserved; {
 				_ = c.withoutTicks(func(ctx context.Context) error {
-					return lead.store.holds.onReplicas(ctx, []*replica{r}, func(w *worker, _ int) { reserved = w.holds.isReserved(r) })
+					return lead.store.pauses.onReplicas(ctx, []*replica{r}, func(w *worker, _ int) { reserved = w.pauses.isReserved(r) })
 				})
 			}
 			if acknowledged {

@@ -75,8 +75,8 @@ func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duratio
 	}
 }
 
-// holdLow is holdBack for a low-priority write.
-func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
+// delayLow is delayWrite for a low-priority write.
+func (g *admissions) delayLow(r *replica, req *WriteRequest, now time.Duration) (resp wire.Response, ok, taken bool) {
 	yield := g.foreground.at(now) || g.governor.Share(governor.LowWrite) < 1
 	if !yield && !g.limiting.Load() {
 		return resp, true, false
@@ -96,7 +96,7 @@ func (g *admissions) holdLow(r *replica, req *WriteRequest, now time.Duration) (
 	return resp, true, false
 }
 
-// queueLow lets a low-priority write pass, wait or fail. Its results are those of holdBack.
+// queueLow lets a low-priority write pass, wait or fail. Its results are those of delayWrite.
 func (g *admissions) queueLow(d *base.Descriptor, w admission.Waiting[WriteRequest], now time.Duration) (resp wire.Response, ok, taken bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -270,7 +270,7 @@ func (w *worker) propose(r *replica) {
 	if rw.freezing {
 		return // they wait for the outcome
 	}
-	if w.holds.blocks(r) {
+	if w.pauses.blocks(r) {
 		return // C1: they wait for the release
 	}
 	if st.LeadTransferee != 0 {
@@ -306,7 +306,7 @@ func (w *worker) propose(r *replica) {
 				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.TimedOut})
 			case req.state.sheddable && req.Deadline-w.now < min(fastest, shortDeadline):
 				r.complete(req.Waiter, req.Req, r.tooLate(req.Deadline-w.now, fastest))
-			case w.holds.refuses(r, req):
+			case w.pauses.refuses(r, req):
 				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.Sealed, Flags: wire.FlagLocked})
 			case !w.admitsIntent(r, req, data[wire.EntryHeaderSize:], st.Term):
 				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.Sealed})

@@ -21,21 +21,21 @@ import (
 type Trace struct {
 	Arrived time.Duration // when the node had the request
 
-	proposed  mark // its pass began; of a read, the one that asked for a read index
-	handed    mark // to the disk, and to the other stores
-	synced    mark // durable here
-	acked     mark // the first of the other stores said that it has it
-	committed mark // a quorum has it: taken out of raft; of a read, its index is known
-	applied   mark // visible, answered
+	proposed  instant // its pass began; of a read, the one that asked for a read index
+	handed    instant // to the disk, and to the other stores
+	synced    instant // durable here
+	acked     instant // the first of the other stores said that it has it
+	committed instant // a quorum has it: taken out of raft; of a read, its index is known
+	applied   instant // visible, answered
 
 	// shared is the first Trace in the same log entry, if that is another one. Only the first one is marked.
 	shared atomic.Pointer[Trace]
 }
 
-// mark is a time that is set once.
-type mark struct{ at atomic.Int64 }
+// instant is a time that is set once.
+type instant struct{ at atomic.Int64 }
 
-func (m *mark) set(now time.Duration) { m.at.CompareAndSwap(0, int64(now)) }
+func (m *instant) set(now time.Duration) { m.at.CompareAndSwap(0, int64(now)) }
 
 // Stage is a part of a request's time; see Trace.
 type Stage uint8
@@ -73,7 +73,7 @@ func (t *Trace) Intervals(f func(s Stage, from, to time.Duration)) (applied time
 	if first := t.shared.Load(); first != nil {
 		t = first
 	}
-	at := func(m *mark) time.Duration { return time.Duration(m.at.Load()) }
+	at := func(m *instant) time.Duration { return time.Duration(m.at.Load()) }
 	span := func(s Stage, from, to time.Duration) {
 		if from != 0 && to != 0 {
 			f(s, from, max(to, from)) // a pass's time is from its beginning
@@ -128,8 +128,8 @@ func (in *inbox) acknowledgedLocked(m *raftpb.Message, clk clock.Clock) {
 	})
 }
 
-// markReads sets a mark of those reads that are traced.
-func markReads(reqs []ReadRequest, of func(*Trace) *mark, now time.Duration) {
+// traceReads sets an instant of those reads that are traced.
+func traceReads(reqs []ReadRequest, of func(*Trace) *instant, now time.Duration) {
 	for i := range reqs {
 		if t := reqs[i].Trace; t != nil {
 			of(t).set(now)

@@ -185,7 +185,7 @@ func (s *Service) noRoom(err error, limitName string) *refusal {
 	}
 	return &refusal{code: declinedSpace, wait: retryFull, noRoom: true, reason: fmt.Sprintf(
 		"%s has too little disk space: %d bytes are free, compactions and snapshots in progress will take %d, and %d must stay free (%s)",
-		s.cfg.Store, short.Free, short.Need+short.Others, short.Floor, limitName)}
+		s.cfg.Store, short.Free, short.Need+short.Others, short.MinFree, limitName)}
 }
 
 // lacksRoom is an error of the Target that says whether another store would do.

@@ -74,7 +74,7 @@ func (x *target) InstallSnapshot(ctx context.Context, m *engine.SnapshotMeta, st
 		}
 	}
 	_, err := e.Install(engine.Install{
-		Staging: st, Mark: engine.ReplicaMark{ReplicaID: m.To, NextReplicaID: m.Desc.NextReplicaID},
+		Staging: st, IDs: engine.IDRecord{ReplicaID: m.To, NextReplicaID: m.Desc.NextReplicaID},
 		Hard: raftpb.HardState{Term: m.RaftTerm},
 	})
 	return err
@@ -431,7 +431,7 @@ func (p *pair) same(d *base.Descriptor, want []string, index uint64) {
 	if err != nil || !ok {
 		p.t.Fatalf("replica state: %v, %v", ok, err)
 	}
-	if st.Applied.Index != index || st.Mark.ReplicaID != 2 || st.Desc.String() != d.String() {
+	if st.Applied.Index != index || st.IDs.ReplicaID != 2 || st.Desc.String() != d.String() {
 		p.t.Fatalf("replica state %+v, want index %d and %s", st, index, d)
 	}
 }

@@ -124,23 +124,23 @@ func (s *Service) checkNewest(ctx context.Context, url string) error {
 	return nil
 }
 
-// idFloor returns the time of the highest id at a URL if that lies in the future, and otherwise the zero time. The highest id
+// latestIDTime returns the time of the highest id at a URL if that lies in the future, and otherwise the zero time. The highest id
 // counts as the newest backup, and the catalog does not know those of an earlier cluster.
-func (s *Service) idFloor(ctx context.Context, url string) (floor time.Time, err error) {
+func (s *Service) latestIDTime(ctx context.Context, url string) (after time.Time, err error) {
 	err = s.withStorage(url, func(st backup.Storage) error {
 		ids, err := backup.IDs(ctx, st)
 		for _, id := range ids {
 			if t, _ := backup.ParseID(id); clock.IsFuture(t, s.cfg.Clock.Wall()) && t.Year() < 9999 { // ids end with that year
-				floor = t
+				after = t
 			}
 		}
 		return err
 	})
-	return floor, err
+	return after, err
 }
 
 // queue adds a job whose id is above floor.
-func (s *Service) queue(ctx context.Context, asked *pb.BackupJob, floor time.Time) (j *pb.BackupJob, err error) {
+func (s *Service) queue(ctx context.Context, asked *pb.BackupJob, after time.Time) (j *pb.BackupJob, err error) {
 	if len(asked.Token) > maxToken {
 		return nil, invalid("the token has %d bytes, but the limit is %d", len(asked.Token), maxToken)
 	}
@@ -152,7 +152,7 @@ func (s *Service) queue(ctx context.Context, asked *pb.BackupJob, floor time.Tim
 			return failedPrecondition("%d backup jobs are queued: wait, or cancel some (`shardctl backup status`)", len(open))
 		}
 		j = asked
-		c.add(j, s.cfg.Clock.Wall(), floor)
+		c.add(j, s.cfg.Clock.Wall(), after)
 		return nil
 	})
 	return j, err
@@ -163,11 +163,11 @@ func (s *Service) CreateBackup(ctx context.Context, req *pb.CreateBackupRequest)
 	if err := s.checkSpec(ctx, req.Spec); err != nil {
 		return nil, err
 	}
-	floor, err := s.idFloor(ctx, req.Spec.Url)
+	after, err := s.latestIDTime(ctx, req.Spec.Url)
 	if err != nil {
 		return nil, err
 	}
-	j, err := s.queue(ctx, &pb.BackupJob{Spec: req.Spec, Token: req.Token}, floor)
+	j, err := s.queue(ctx, &pb.BackupJob{Spec: req.Spec, Token: req.Token}, after)
 	return &pb.CreateBackupResponse{Job: j}, err
 }
 
@@ -253,7 +253,7 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 	if err := s.checkSchedule(ctx, asked); err != nil {
 		return nil, err
 	}
-	floor, err := s.idFloor(ctx, asked.Spec.Url)
+	after, err := s.latestIDTime(ctx, asked.Spec.Url)
 	if err != nil {
 		return nil, err
 	}
@@ -284,11 +284,11 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 			a.AcceptedLosses = a.Losses
 		}
 		resp.Schedule = proto.CloneOf(sc)
-		if sc.Continuous && c.Archive == nil && floor.IsZero() { // the first round brings the backup forward, usually within a second
+		if sc.Continuous && c.Archive == nil && after.IsZero() { // the first round brings the backup forward, usually within a second
 			sc.NextMs, resp.Schedule.NextMs = s.nowMS()+uint64(firstRoundWait.Milliseconds()), s.nowMS()
 		}
-		if !floor.IsZero() { // the coordinator does not look at the location before it chooses an id
-			c.queueDue(s.cfg.Clock.Wall(), floor)
+		if !after.IsZero() { // the coordinator does not look at the location before it chooses an id
+			c.queueDue(s.cfg.Clock.Wall(), after)
 		}
 		return nil
 	})

@@ -17,8 +17,8 @@ var templates embed.FS
 
 // The generated text of a page stands between these lines.
 const (
-	beginMark = "<!-- make bench-figures replaces the text from here on, using bench/publish/pages.tmpl. -->\n"
-	endMark   = "<!-- End of the figures. -->\n"
+	beginMarker = "<!-- make bench-figures replaces the text from here on, using bench/publish/pages.tmpl. -->\n"
+	endMarker   = "<!-- End of the figures. -->\n"
 )
 
 const chartPath = "docs/aged.svg"
@@ -63,12 +63,12 @@ func pages(root, dir string) (map[string]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		before, rest, _ := strings.Cut(string(page), beginMark)
-		_, after, found := strings.Cut(rest, endMark)
+		before, rest, _ := strings.Cut(string(page), beginMarker)
+		_, after, found := strings.Cut(rest, endMarker)
 		if !found {
-			return nil, fmt.Errorf("%s has no place for figures: restore the lines %q and %q", path, beginMark, endMark)
+			return nil, fmt.Errorf("%s has no place for figures: restore the lines %q and %q", path, beginMarker, endMarker)
 		}
-		texts[path] = before + beginMark + text + "\n" + endMark + after
+		texts[path] = before + beginMarker + text + "\n" + endMarker + after
 	}
 	return texts, nil
 }

@@ -25,7 +25,7 @@ func TestThePagesShowThePublishedResults(t *testing.T) {
 	}
 }
 
-const oldPage = "before\n" + beginMark + "old figures\n" + endMark + "after\n"
+const oldPage = "before\n" + beginMarker + "old figures\n" + endMarker + "after\n"
 
 // checkout is a folder with three pages. Its parts copy their results from testdata, whose files show the formats and are no measurements.
 type checkout struct {

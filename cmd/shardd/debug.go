@@ -144,11 +144,11 @@ func storeRows(in *engine.Inspection) [][]string {
 	var rows [][]string
 	for i := range in.Replicas {
 		r := &in.Replicas[i]
-		next := r.Mark.NextReplicaID.String()
-		if r.Mark.NextReplicaID == base.ReplicaID(^uint64(0)) {
+		next := r.IDs.NextReplicaID.String()
+		if r.IDs.NextReplicaID == base.ReplicaID(^uint64(0)) {
 			next = "merged"
 		}
-		row := []string{r.Shard.String(), r.Mark.ReplicaID.String(), next, r.Phase.String()}
+		row := []string{r.Shard.String(), r.IDs.ReplicaID.String(), next, r.Phase.String()}
 		if d := r.Desc; d != nil {
 			row = append(row, cli.Quote(d.Start), cli.Quote(d.End), d.Epoch.String(), members(d))
 		} else {
@@ -304,7 +304,7 @@ func storeJSON(in *engine.Inspection) storeView {
 	for i := range in.Replicas {
 		r := &in.Replicas[i]
 		row := replicaView{
-			Shard: uint64(r.Shard), Replica: uint64(r.Mark.ReplicaID), Next: uint64(r.Mark.NextReplicaID),
+			Shard: uint64(r.Shard), Replica: uint64(r.IDs.ReplicaID), Next: uint64(r.IDs.NextReplicaID),
 			Life: r.Phase.String(), Desc: descJSON(r.Desc), Sessions: r.Sessions, Parts: r.Participants, DataBytes: r.DataBytes,
 		}
 		if h := r.Hard; h != nil {

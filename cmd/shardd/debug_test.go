@@ -33,12 +33,12 @@ func debugStore(t *testing.T, dir string, problems bool) {
 	b := e.NewBatch()
 	b.CreateReplica(d, 1, 100, []engine.KV{{Key: []byte{base.SpaceUser, 'b'}, Value: []byte("v")}})
 	b.PutParticipant(5, engine.ParticipantName{1}, []byte("part"))
-	b.SetMark(6, engine.ReplicaMark{ReplicaID: 2, NextReplicaID: 3})
+	b.SetIDRecord(6, engine.IDRecord{ReplicaID: 2, NextReplicaID: 3})
 	hard, other := engine.ReplicaState{}.Hard, engine.ReplicaState{}.Hard
 	hard.Term, hard.Vote, other.Term = 8, 1, 1
 	b.SetHardState(6, hard)
-	b.SetMark(7, engine.ReplicaMark{NextReplicaID: 9})
-	b.SetMark(8, engine.ReplicaMark{NextReplicaID: ^base.ReplicaID(0)})
+	b.SetIDRecord(7, engine.IDRecord{NextReplicaID: 9})
+	b.SetIDRecord(8, engine.IDRecord{NextReplicaID: ^base.ReplicaID(0)})
 	if problems {
 		b.SetHardState(7, other)
 		b.Put([]byte{base.SpaceUser, 'x'}, engine.ValueHeader{}, []byte("stray"))

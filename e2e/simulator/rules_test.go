@@ -50,7 +50,7 @@ func removedRules() []removedRule {
 			code: "D2",
 			what: "A running store records a checkpoint before its batches are in tables, so the replay after a crash skips them.",
 			edits: []edit{
-				{"engine/internal/wal/checkpoint.go", "c.mu.marks[done].seq <= c.flushedSeq.Load()", "(!c.cfg.State.IsClosing() || c.mu.marks[done].seq <= c.flushedSeq.Load())"},
+				{"engine/internal/wal/checkpoint.go", "c.mu.pending[done].seq <= c.flushedSeq.Load()", "(!c.cfg.State.IsClosing() || c.mu.pending[done].seq <= c.flushedSeq.Load())"},
 			},
 		},
 		{
@@ -518,7 +518,7 @@ func removedRules() []removedRule {
 			code: "fleet-spread", inFleet: true,
 			what: "A replica goes to a worse zone while the best target is busy.",
 			edits: []edit{
-				{"placement/plan/spread.go", "return f.Compare(floor) >= 0", "return true"},
+				{"placement/plan/spread.go", "return f.Compare(minFit) >= 0", "return true"},
 			},
 		},
 		{

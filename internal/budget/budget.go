@@ -1,5 +1,5 @@
 // Package budget bounds the memory of requests and responses in flight. A Pool has a number of bytes, an Account is what one owner
-// holds of them, and a Reservation is what one request holds. A Hold keeps memory reserved until a client has read its response.
+// holds of them, and a Reservation is what one request holds. An Unread keeps memory reserved until a client has read its response.
 //
 // The package only counts: it allocates none of the memory. Each caller decides whether to wait or to refuse, and has its own
 // errors and metrics. node/limits.go has the sizes of all pools.

@@ -178,7 +178,7 @@ func TestAPoolForgetsOnlyTheAccountsThatAreNotInUse(t *testing.T) {
 func TestOnlyAReaderThatStallsWhileMemoryIsShortIsEvicted(t *testing.T) {
 	const timeout, never = 5 * time.Second, time.Minute
 	type client struct {
-		*Hold
+		*Unread
 		short, closed atomic.Bool
 		end           func()
 	}
@@ -198,7 +198,7 @@ func TestOnlyAReaderThatStallsWhileMemoryIsShortIsEvicted(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			conn, end := context.WithCancel(t.Context())
 			reader, began, released := &client{end: end}, time.Now(), make(chan time.Duration, 2)
-			reader.Hold = HoldUntilRead(Reader{Timeout: timeout, Short: reader.short.Load, Conn: conn, Gone: func(evict bool) bool {
+			reader.Unread = KeepUntilRead(Reader{Timeout: timeout, Short: reader.short.Load, Conn: conn, Gone: func(evict bool) bool {
 				reader.closed.CompareAndSwap(false, evict)
 				return reader.closed.Load()
 			}}, func() { released <- time.Since(began) })

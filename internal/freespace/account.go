@@ -39,7 +39,7 @@ const deletionPoll, deletionTimeout, endedTimeout = 20 * time.Millisecond, time.
 // concurrent use.
 //
 // A job reserves what it will write, and the reservation shrinks as the bytes reach the disk. The room for another job is thus the
-// free space, less the reservations, less the floor of its Rank. Compactions and flushes ignore the reservations of lower ranks.
+// free space, less the reservations, less the minimum of its Rank. Compactions and flushes ignore the reservations of lower ranks.
 //
 // A reservation is no guarantee, because clients and other programs write to the disk without one. A job therefore also calls
 // MayWrite as it goes, and deletes its output if that fails. The floors make the lower ranks give up first.
@@ -69,24 +69,24 @@ type Account struct {
 
 // Shortage is the error of a job that does not fit. It matches syscall.ENOSPC. All fields are in bytes.
 type Shortage struct {
-	Free   uint64
-	Others uint64 // reserved by other jobs
-	Need   uint64
-	Floor  uint64 // must stay free
+	Free    uint64
+	Others  uint64 // reserved by other jobs
+	Need    uint64
+	MinFree uint64 // must stay free
 }
 
 func (s *Shortage) Error() string {
 	return fmt.Sprintf("too little disk space for background work: %d KiB are free, the job needs %d KiB, other jobs need %d KiB, "+
-		"and %d KiB must stay free; free some space, or delete rows", s.Free>>10, s.Need>>10, s.Others>>10, s.Floor>>10)
+		"and %d KiB must stay free; free some space, or delete rows", s.Free>>10, s.Need>>10, s.Others>>10, s.MinFree>>10)
 }
 
 func (s *Shortage) Unwrap() error { return syscall.ENOSPC }
 
-func (s *Shortage) room() uint64 { return s.Free - min(s.Free, s.Floor+s.Others) }
+func (s *Shortage) room() uint64 { return s.Free - min(s.Free, s.MinFree+s.Others) }
 
 // missing returns how many more bytes would have to be free.
 func (s *Shortage) missing() uint64 {
-	total := s.Floor + s.Others + min(s.Need, plenty)
+	total := s.MinFree + s.Others + min(s.Need, plenty)
 	return total - min(total, s.Free)
 }
 
@@ -101,9 +101,9 @@ func (a *Account) measure() disk {
 	return disk{min(free, plenty), low, critical}
 }
 
-// floor returns what a new job must leave free. borrowed is the space that background work has taken and will give back. It counts
-// as free, or each compaction would lower the floor for the next.
-func (d disk) floor(rank Rank, borrowed uint64) uint64 {
+// minFree returns what a new job must leave free. borrowed is the space that background work has taken and will give back. It counts
+// as free, or each compaction would lower the minimum for the next.
+func (d disk) minFree(rank Rank, borrowed uint64) uint64 {
 	switch rank {
 	case Optional:
 		return Margin(d.low)
@@ -125,7 +125,7 @@ func (a *Account) Room(rank Rank) uint64 {
 	d := a.measure()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := Shortage{Free: d.free, Others: a.Open().othersLocked(rank), Floor: d.floor(rank, plenty)}
+	s := Shortage{Free: d.free, Others: a.Open().othersLocked(rank), MinFree: d.minFree(rank, plenty)}
 	return s.room()
 }
 
@@ -149,7 +149,7 @@ func (a *Account) decide(rank Rank, try func(d disk, borrowed uint64) Shortage) 
 		defer a.mu.Unlock()
 		return try(d, replaced+a.mu.written)
 	}
-	s := attempt(plenty) // the highest floor needs no list of files
+	s := attempt(plenty) // the highest minimum needs no list of files
 	if rank == Flush {
 		return a.decideFlush(s, func() Shortage { return attempt(plenty) })
 	}
@@ -212,7 +212,7 @@ func (a *Account) decideFlush(s Shortage, attempt func() Shortage) error {
 type Reservation struct {
 	account       *Account
 	rank          Rank
-	floor         uint64 // for MayWrite
+	minFree       uint64 // for MayWrite
 	left, written uint64
 }
 
@@ -242,7 +242,7 @@ func (r *Reservation) setLocked(rank Rank, n uint64) {
 // admit decides whether n bytes fit. It passes the result of each attempt to seen, under the lock.
 func (r *Reservation) admit(rank Rank, n uint64, seen func(disk, Shortage)) error {
 	return r.account.decide(rank, func(d disk, borrowed uint64) Shortage {
-		s := Shortage{Free: d.free, Others: r.othersLocked(rank), Need: n, Floor: d.floor(rank, borrowed)}
+		s := Shortage{Free: d.free, Others: r.othersLocked(rank), Need: n, MinFree: d.minFree(rank, borrowed)}
 		seen(d, s)
 		return s
 	})
@@ -250,9 +250,9 @@ func (r *Reservation) admit(rank Rank, n uint64, seen func(disk, Shortage)) erro
 
 func (r *Reservation) takeLocked(rank Rank, d disk, s Shortage) {
 	r.setLocked(rank, min(s.Need, s.room()))
-	r.floor = s.Floor
+	r.minFree = s.MinFree
 	if rank < Urgent { // a few writes of clients must not undo a long job
-		r.floor = d.floor(max(rank+1, Deferrable), 0)
+		r.minFree = d.minFree(max(rank+1, Deferrable), 0)
 	}
 }
 
@@ -278,7 +278,7 @@ func (r *Reservation) MayWrite(n uint64) (room uint64, err error) {
 	rank := r.rank
 	a.mu.Unlock()
 	err = a.decide(rank, func(d disk, _ uint64) Shortage {
-		s := Shortage{Free: d.free, Others: r.othersLocked(Flush), Need: n, Floor: r.floor}
+		s := Shortage{Free: d.free, Others: r.othersLocked(Flush), Need: n, MinFree: r.minFree}
 		if n > r.left {
 			s.Others = r.othersLocked(rank)
 		}

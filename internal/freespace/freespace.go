@@ -2,7 +2,7 @@
 // of the disk, which the store may share with anything. The engine applies the rule and reports its low threshold. Placement, the
 // health checks, the doctor and the alerts all go by that report. The package measures nothing.
 //
-//	free < Margin     operators are warned, and the node gets no new replicas (but see ReplicaFloor)
+//	free < Margin     operators are warned, and the node gets no new replicas (but see MinFreeForReplicas)
 //	free < low        leaders reject writes that add data, until free reaches Recovery
 //	free < critical   followers reject Raft entries too
 package freespace
@@ -49,9 +49,9 @@ func Recovery(threshold uint64) uint64 { return threshold + threshold/8 }
 // Margin returns the free bytes below which a store is close to its low threshold.
 func Margin(low uint64) uint64 { return max(low+min(low, mostHeadroom), Recovery(low)) }
 
-// ReplicaFloor returns the free bytes below which a store gets no new replicas. isSet says that low is the operator's setting. That
+// MinFreeForReplicas returns the free bytes below which a store gets no new replicas. isSet says that low is the operator's setting. That
 // setting promises replicas down to low, or to a share of the disk if that is more, so the margin ends there.
-func ReplicaFloor(low, shareOfDisk uint64, isSet bool) uint64 {
+func MinFreeForReplicas(low, shareOfDisk uint64, isSet bool) uint64 {
 	if isSet {
 		return min(Margin(low), max(low, shareOfDisk))
 	}

@@ -18,7 +18,7 @@ const (
 // A wait does not say who has caused it. A busy host may stall the node three times a second, whatever the node does. Such delays
 // fill the bucket too, and work that yields to them gains nothing for anybody. Only an experiment can tell the two apart:
 //
-//	Trial:     The work runs at its floor for trialTime. The first half second lets the queues drain that the work has built. The
+//	Trial:     The work runs at its minimum for trialTime. The first half second lets the queues drain that the work has built. The
 //	           rest is measured from one delay to another, so that periodic stalls are not miscounted. If the rest has no delay, the
 //	           trial goes on until trialTime has passed without one.
 //	Baseline:  The delays of the trial are not the work's. Their part of the time becomes the baseline, and they leave the bucket.
@@ -62,7 +62,7 @@ func (b *bucket) explainsStalls(now time.Duration) bool {
 // isDue reports whether the result of the last trial is half expired.
 func (b *bucket) isDue(now time.Duration) bool { return now >= (b.baseline.at+b.baseline.until)/2 }
 
-// slowdown returns how far the work is on the way from full speed to its floor, from 0 to 1.
+// slowdown returns how far the work is on the way from full speed to its minimum, from 0 to 1.
 func (b *bucket) slowdown() float64 {
 	if b.onTrial() {
 		return 1
@@ -118,12 +118,12 @@ func (b *bucket) add(wait, now time.Duration) time.Duration {
 }
 
 // wantsTrial reports whether a trial should begin with the delay that has just ended. A trial costs little if the work is slow anyway:
-// because the bucket is half full, or because another cause holds it at its floor. That also brings the trials of all causes, and of
+// because the bucket is half full, or because another cause holds it at its minimum. That also brings the trials of all causes, and of
 // all nodes, into step. Such a trial still waits until it is due, so work that does cause its delays keeps an even speed.
-func (b *bucket) wantsTrial(now time.Duration, atFloor bool) bool {
+func (b *bucket) wantsTrial(now time.Duration, atMinimum bool) bool {
 	renews := b.explainsStalls(now)
 	expires := renews && now >= b.baseline.until-trialTime
-	cheap := b.level >= full/2 || atFloor && (renews || b.level > free)
+	cheap := b.level >= full/2 || atMinimum && (renews || b.level > free)
 	return !b.onTrial() && (b.level == full || expires || cheap && b.isDue(now))
 }
 

@@ -97,9 +97,9 @@ func TestWorkStillYieldsToTheDelaysThatItAdds(t *testing.T) {
 		const every = 100 * ms
 		wait := func(busy float64) time.Duration { return c.without + scale(c.added, busy) }
 		speed, delayed := newHost(every, wait).runFor(10 * time.Minute)
-		atFloor := float64(max(wait(kinds[Backup].floor)-tolerance, 0)) / float64(every)
-		t.Logf("%s: the work gets %.2f, and requests are delayed for %.3f of the time, or %.3f at its floor", name, speed, delayed, atFloor)
-		if delayed > atFloor+1.5/leak {
+		atMinimum := float64(max(wait(kinds[Backup].minimum)-tolerance, 0)) / float64(every)
+		t.Logf("%s: the work gets %.2f, and requests are delayed for %.3f of the time, or %.3f at its floor", name, speed, delayed, atMinimum)
+		if delayed > atMinimum+1.5/leak {
 			t.Error("the work adds too much")
 		}
 	}
@@ -119,7 +119,7 @@ func TestABaselineEndsSoonAfterItsStalls(t *testing.T) {
 
 func TestAQueueThatDrainsIsNoBaseline(t *testing.T) {
 	h := newHost(100*ms, always(40*ms))
-	h.runWhile(func() bool { return h.Share(Backup) > kinds[Backup].floor })
+	h.runWhile(func() bool { return h.Share(Backup) > kinds[Backup].minimum })
 	h.runFor(trialTime / 3)
 	h.wait = always(0)
 	h.runFor(trialTime)
@@ -181,7 +181,7 @@ func TestTheTrialsOfManyLeadersComeIntoStep(t *testing.T) {
 	for i := range all {
 		all[i] = New(&clock, nil, false)
 	}
-	var hintUntil, atFloor time.Duration
+	var hintUntil, atMinimum time.Duration
 	for ; clock.now < end; clock.now += tick {
 		for i, g := range all {
 			g.NoteRequest()
@@ -195,10 +195,10 @@ func TestTheTrialsOfManyLeadersComeIntoStep(t *testing.T) {
 			}
 		}
 		if clock.now >= settle && all[0].Share(Backup) < 1 {
-			atFloor += tick
+			atMinimum += tick
 		}
 	}
-	part := float64(atFloor) / float64(end-settle)
+	part := float64(atMinimum) / float64(end-settle)
 	t.Logf("the work yields for %.2f of the time", part)
 	if part > 0.1 {
 		t.Error("that is too much")

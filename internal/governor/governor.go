@@ -6,7 +6,7 @@
 // the requests is delayed:
 //
 //	empty ─────── free ──────────────────────────────────── full
-//	  full speed  │  each kind slows down, geometrically,  │ to its floor
+//	  full speed  │  each kind slows down, geometrically,  │ to its minimum
 //
 // The level outlasts a short job, so the next flush already begins at the speed that the last one has found.
 //
@@ -68,12 +68,12 @@ const (
 	numKinds
 )
 
-// kinds ranks the work. A higher floor gives a higher share at every level. A kind yields to the causes up to last, because it does not
+// kinds ranks the work. A higher minimum gives a higher share at every level. A kind yields to the causes up to last, because it does not
 // add to the others.
 var kinds = [numKinds]struct {
-	name  string
-	floor float64
-	last  Cause
+	name    string
+	minimum float64
+	last    Cause
 }{
 	LowScan:  {"low-priority-scan", 1. / 128, Disk},
 	Scan:     {"scan", 1. / 32, Disk},
@@ -171,7 +171,7 @@ func (g *Governor) NoteRead(took time.Duration) {
 // NoteWait records a wait that has just ended, and how long it would have been without queues. For the causes Leaders and Compactions,
 // call NoteSlowLeader and SetBehind instead.
 //
-// A trial of Commits needs the work of the followers at its floor too. NoteWait returns for how long they must call NoteSlowLeader.
+// A trial of Commits needs the work of the followers at its minimum too. NoteWait returns for how long they must call NoteSlowLeader.
 func (g *Governor) NoteWait(c Cause, took, usual time.Duration) time.Duration {
 	excess := took - 2*usual - tolerance
 	if g == nil || excess <= 0 {
@@ -192,7 +192,7 @@ func (g *Governor) NoteWait(c Cause, took, usual time.Duration) time.Duration {
 	return max(b.trial.ends-now-linger, 0)
 }
 
-// NoteSlowLeader records that the leader of a shard runs a trial of its commits. Work that could delay them goes to its floor.
+// NoteSlowLeader records that the leader of a shard runs a trial of its commits. Work that could delay them goes to its minimum.
 func (g *Governor) NoteSlowLeader() {
 	if g == nil {
 		return
@@ -244,7 +244,7 @@ func (g *Governor) Share(k Kind) float64 {
 		w.run = run{}
 	}
 	slowdown, cause := g.slowdownLocked(k, now)
-	share := math.Pow(kinds[k].floor, slowdown)
+	share := math.Pow(kinds[k].minimum, slowdown)
 	if sinceAsked := now + linger - w.askedUntil; sinceAsked < linger {
 		if lost := w.run.add(sinceAsked, share, cause); lost > 0 {
 			w.yielded[cause] += lost
@@ -256,7 +256,7 @@ func (g *Governor) Share(k Kind) float64 {
 	return share
 }
 
-// slowdownLocked returns how far a kind of work is on the way from full speed to its floor, from 0 to 1, and for which cause.
+// slowdownLocked returns how far a kind of work is on the way from full speed to its minimum, from 0 to 1, and for which cause.
 func (g *Governor) slowdownLocked(k Kind, now time.Duration) (float64, Cause) {
 	last := kinds[k].last
 	switch {

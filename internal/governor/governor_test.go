@@ -94,7 +94,7 @@ func TestEachKindKeepsItsFloorAndItsRank(t *testing.T) {
 			}
 		}
 		for k := range numKinds {
-			if share := g.Share(k); share < kinds[k].floor || share > price*kinds[k].floor || g.Yielded()[k][CPU] == 0 {
+			if share := g.Share(k); share < kinds[k].minimum || share > price*kinds[k].minimum || g.Yielded()[k][CPU] == 0 {
 				t.Errorf("%s gets %g, and has yielded %v", k, g.Share(k), g.Yielded()[k])
 			}
 		}
@@ -154,12 +154,12 @@ func TestADiskIsJudgedByItsOwnSpeed(t *testing.T) {
 				return g.Share(Flush)
 			}
 			slow := 5*usual + 3*tolerance
-			if idle, busy := flushesAfter(100, usual), flushesAfter(20, slow); idle < 1 || busy > kinds[Flush].floor {
+			if idle, busy := flushesAfter(100, usual), flushesAfter(20, slow); idle < 1 || busy > kinds[Flush].minimum {
 				t.Errorf("flushes get %.2f beside syncs of %s, and %.2f if those take %s", idle, usual, busy, slow)
 			}
 			cached := g.Share(Scan)
 			g.NoteRead(usual)
-			if cold := g.Share(Scan); cached < 1 || cold > kinds[Scan].floor {
+			if cold := g.Share(Scan); cached < 1 || cold > kinds[Scan].minimum {
 				t.Errorf("scans get %.2f while they are cached, and %.2f once they read the disk", cached, cold)
 			}
 			if share := flushesAfter(2000, slow); share < 1 {
@@ -219,7 +219,7 @@ func TestTheProbeFindsBusyCores(t *testing.T) {
 			}
 		})
 	}
-	for g.Share(Scan) > math.Sqrt(kinds[Scan].floor) && ctx.Err() == nil {
+	for g.Share(Scan) > math.Sqrt(kinds[Scan].minimum) && ctx.Err() == nil {
 		time.Sleep(time.Millisecond)
 	}
 	found.Store(true)

@@ -66,7 +66,7 @@ func (g *Governor) slowdownShareLocked(k Kind) float64 {
 	return max(1-2*cost, 0)
 }
 
-// Stuck describes each kind of job that is running, and has stayed below twice its floor for the last period.
+// Stuck describes each kind of job that is running, and has stayed below twice its minimum for the last period.
 func (g *Governor) Stuck() (jobs []string) {
 	if g == nil {
 		return nil
@@ -76,7 +76,7 @@ func (g *Governor) Stuck() (jobs []string) {
 	now := g.clock.Boot()
 	for _, k := range []Kind{Move, Verify, Backup, Reclaim, Repair} { // the others have a deadline, or a caller who sees them wait
 		w := &g.mu.work[k]
-		if share := w.run.lastShare; now < w.askedUntil+period && share > 0 && share < 2*kinds[k].floor {
+		if share := w.run.lastShare; now < w.askedUntil+period && share > 0 && share < 2*kinds[k].minimum {
 			jobs = append(jobs, fmt.Sprintf("%s has lost %s to %s, and runs at %.0f %% of its speed",
 				k, w.run.lost.Round(time.Second), w.run.lastYieldsTo, 100*share))
 		}

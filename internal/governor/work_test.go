@@ -21,14 +21,14 @@ func TestWorkSpeedsUpAsItsWaitingCostsSpace(t *testing.T) {
 	h := newHost(0, nil)
 	for used, want := range map[uint64]float64{0: 1. / 16, 25: 1. / 4, 50: 1, 200: 1} {
 		h.SetCost(Backup, float64(used)/100)
-		if got := h.overload(Backup, time.Minute); got != want || h.Share(Reclaim) != kinds[Reclaim].floor {
+		if got := h.overload(Backup, time.Minute); got != want || h.Share(Reclaim) != kinds[Reclaim].minimum {
 			t.Errorf("at %d %% of its allowance, a backup gets %g, and reclaiming %g", used, got, h.Share(Reclaim))
 		}
 	}
 }
 
 func TestARepairSpeedsUpAsItLosesTime(t *testing.T) {
-	h, floor := newHost(0, nil), kinds[Repair].floor
+	h, floor := newHost(0, nil), kinds[Repair].minimum
 	if early, late := h.overload(Repair, time.Second), h.overload(Repair, repairAllowance); early > 1.1*floor || late < 0.5 {
 		t.Errorf("a repair gets %.2f at first, and %.2f later", early, late)
 	}

@@ -19,8 +19,8 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 )
 
-// Mark stands where something was taken out.
-const Mark = "(redacted)"
+// Placeholder stands where something was taken out.
+const Placeholder = "(redacted)"
 
 var (
 	// keyStart matches where a key may begin whose end cannot be told: at a quote, an escape or a byte that is not ASCII, at
@@ -48,14 +48,14 @@ func Text(s string) string {
 	s = Secrets(s)
 	if at := keyStart.FindStringIndex(s); at != nil {
 		rest := s[at[0]:]
-		s = s[:at[0]] + Mark
+		s = s[:at[0]] + Placeholder
 		for _, cause := range causes {
 			if strings.Contains(rest, cause) {
 				s += ": " + cause
 			}
 		}
 	}
-	return hexKey.ReplaceAllLiteralString(s, Mark)
+	return hexKey.ReplaceAllLiteralString(s, Placeholder)
 }
 
 // Keys replaces keys by key-1, key-2 and so on, so that a reader still sees which are equal. A hash would let the reader
@@ -189,10 +189,10 @@ func (l *Log) Lines() []byte {
 				if slices.Contains(textAttrs, name) {
 					line[name] = Text(v)
 				} else if name != slog.TimeKey {
-					line[name] = Mark
+					line[name] = Placeholder
 				}
 			default:
-				line[name] = Mark
+				line[name] = Placeholder
 			}
 		}
 		_ = enc.Encode(line) // it was JSON before

@@ -38,7 +38,7 @@ func TestATextSaysNothingOfItsKey(t *testing.T) {
 func TestEqualKeysStayEqual(t *testing.T) {
 	job := &pb.Job{Spec: &pb.JobSpec{Keys: [][]byte{[]byte("\x02b"), []byte("\x02a"), []byte("\x02b"), {3}}}, Findings: []string{`differs at "b"`}}
 	new(Keys).Message(job)
-	if got := string(bytes.Join(job.Spec.Keys, nil)); got != "\x02key-1\x02key-2\x02key-1\x03" || job.Findings[0] != "differs at "+Mark {
+	if got := string(bytes.Join(job.Spec.Keys, nil)); got != "\x02key-1\x02key-2\x02key-1\x03" || job.Findings[0] != "differs at "+Placeholder {
 		t.Fatal(job)
 	}
 }

@@ -136,8 +136,8 @@ type LargeChange struct {
 	Next    uint32 // the deletions before this step are applied
 }
 
-// Floor returns the oldest revision that the rows still describe completely.
-func (h *Head) Floor() int64 {
+// Oldest returns the oldest revision that the rows still describe completely.
+func (h *Head) Oldest() int64 {
 	if h.Pruned.Step > 0 {
 		return h.Pruned.Rev
 	}

@@ -213,7 +213,7 @@ func (c *fakeCluster) Verify(ctx context.Context, id base.ShardID, _ uint64, rep
 }
 
 func (c *fakeCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error) {
-	marks, err := ReadMarks(ctx, c.dir)
+	marks, err := ReadDrains(ctx, c.dir)
 	if err != nil {
 		return nil, err
 	}

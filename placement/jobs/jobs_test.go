@@ -228,7 +228,7 @@ func TestADrainGivesUpItsMovesToANodeThatIsRemoved(t *testing.T) {
 	if err := b.dir.SetCommission(testContext(t), 4, placement.Removed); err != nil {
 		t.Fatal(err)
 	}
-	r.Marks.Forget()
+	r.Drains.Forget()
 	b.awaitChange("s2 remove n4")
 }
 

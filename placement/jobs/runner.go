@@ -45,7 +45,7 @@ type Runner struct {
 	limits  placement.Limits
 	poll    time.Duration
 	watch   time.Duration
-	Marks   Marks
+	Drains  DrainCache
 	OnEnd   func(*placement.Job) // called for every job that has ended here; may be nil; set before Run
 	wake    chan struct{}        // capacity 1: search for new jobs now
 	turned  chan struct{}        // capacity 1: the meta shard has another leader
@@ -85,7 +85,7 @@ func (r *Runner) lead(ctx context.Context, term uint64) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
-	r.Marks.Forget()
+	r.Drains.Forget()
 	r.mu.Lock()
 	r.mu.since = r.clock.Boot()
 	r.mu.Unlock()

@@ -42,7 +42,7 @@ func (r *Runner) Start(ctx context.Context, s placement.JobSpec, dry bool) (*pla
 		}
 		return nil, fmt.Errorf("%w (check with shardctl jobs list): %v", ErrMayHaveStarted, err)
 	}
-	r.Marks.Forget()
+	r.Drains.Forget()
 	r.Search()
 	r.log.Info("job requested", "job", j.ID.String(), "by", j.Spec.Asker, "kind", j.Spec.Kind.String(), "shard", uint64(j.Spec.Shard),
 		"from", uint64(j.Spec.From), "to", uint64(j.Spec.To))
@@ -246,7 +246,7 @@ func (r *Runner) Recommission(ctx context.Context, node base.StoreID) error {
 
 // cancelEvacuation cancels the running jobs of one kind that empty a node, after the node's mark has been cleared.
 func (r *Runner) cancelEvacuation(ctx context.Context, kind placement.JobKind, node base.StoreID) error {
-	r.Marks.Forget()
+	r.Drains.Forget()
 	jobs, err := r.dir.RunningJobs(ctx)
 	if err != nil {
 		return err

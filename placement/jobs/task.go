@@ -228,7 +228,7 @@ func (t *task) ended(ctx context.Context) {
 	}
 	t.logf("job ended", "state", t.job.State.String(), "error", t.job.Error)
 	if t.job.Spec.Kind == placement.JobDecommission {
-		t.r.Marks.Forget()
+		t.r.Drains.Forget()
 	}
 	if t.r.OnEnd != nil {
 		t.r.OnEnd(t.job.Clone())
@@ -328,8 +328,8 @@ func (t *task) noteLostNodes(ctx context.Context, j *placement.Job, mv *mover, w
 	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
 	now := t.r.clock.Boot()
-	marks, err := t.r.Marks.All(ctx, t.r.dir, now)
-	w.TargetRemoved = err == nil && marks.Commissions[j.Spec.To] == placement.Removed
+	drains, err := t.r.Drains.All(ctx, t.r.dir, now)
+	w.TargetRemoved = err == nil && drains.Commissions[j.Spec.To] == placement.Removed
 	if !mv.watch.Seen || now-mv.watch.Since < downCheckAfter {
 		return
 	}

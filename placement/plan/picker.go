@@ -40,7 +40,7 @@ func (p *Picker) Pick(d *base.Descriptor, from base.StoreID, veto func(base.Stor
 	}
 	c := p.vacancy(d, from)
 	sh := c.shard
-	s, _ := r.fill(&c, r.floor(&c), nil)
+	s, _ := r.fill(&c, r.minFit(&c), nil)
 	if s != nil {
 		a := r.projected(s)
 		a.replicas++
@@ -85,7 +85,7 @@ func (p *Picker) Waits(d *base.Descriptor, from base.StoreID) string {
 	}
 	fit := c.shard.rule.Fit(c.keep)
 	surplus := fit.Learners < 0 || !fit.lacks(c.learner)
-	if surplus || r.detourFor(&c, r.floor(&c)) != nil {
+	if surplus || r.detourFor(&c, r.minFit(&c)) != nil {
 		return "the placement driver changes the shard first"
 	}
 	return ""
@@ -106,26 +106,26 @@ func (p *Picker) Objection(d *base.Descriptor, from, to base.StoreID, learner bo
 	r, sh := p.round(), p.shard(d)
 	c := r.vacate(sh, from, learner)
 	c.keep = r.v.placed(sh, nil, from, to)
-	var after, floor Fit
+	var after, minFit Fit
 	if to == 0 {
 		after = sh.rule.Fit(c.keep)
-		floor = after
+		minFit = after
 		for _, o := range r.v.placed(sh, nil) {
-			if fit := sh.rule.Fit(r.v.placed(sh, nil, o.Store.ID)); o.Learner == learner && fit.saferThan(floor) {
-				floor = fit
+			if fit := sh.rule.Fit(r.v.placed(sh, nil, o.Store.ID)); o.Learner == learner && fit.saferThan(minFit) {
+				minFit = fit
 			}
 		}
 	} else {
 		after = c.fitOn(r.v.storeOrBlank(to))
-		floor = *cmp.Or(r.floor(&c), &after)
+		minFit = *cmp.Or(r.minFit(&c), &after)
 		if source := r.v.storeOrBlank(from); source.keepsReplicas() {
-			floor = c.fitOn(source)
+			minFit = c.fitOn(source)
 		}
 	}
 	switch {
-	case !floor.saferThan(after):
+	case !minFit.saferThan(after):
 		return ""
-	case after.Misplaced > floor.Misplaced:
+	case after.Misplaced > minFit.Misplaced:
 		return fmt.Sprintf("%s will break a constraint of rule %s", sh.ID, sh.rule.Name())
 	}
 	return fmt.Sprintf("the voters of %s will be spread less widely than they could be", sh.ID)

@@ -32,7 +32,7 @@ type detour struct {
 }
 
 // findDetour returns a shortest detour that begins at one of the free stores and is safer than the floor, or nil.
-func (r *round) findDetour(c *vacancy, free []*Store, floor Fit) *detour {
+func (r *round) findDetour(c *vacancy, free []*Store, minFit Fit) *detour {
 	var chains []*detour
 	for _, s := range free {
 		chains = append(chains, &detour{to: s, placed: c.keep, freed: Placed{Store: s}})
@@ -53,7 +53,7 @@ func (r *round) findDetour(c *vacancy, free []*Store, floor Fit) *detour {
 			reached[i] = true
 			longer = append(longer, d)
 			// The shard may be less well spread in the middle of a long chain. Only a constraint is worth that.
-			helps := d.fit.Misplaced < floor.Misplaced || (d.length == 1 && d.fit.saferThan(floor))
+			helps := d.fit.Misplaced < minFit.Misplaced || (d.length == 1 && d.fit.saferThan(minFit))
 			if helps && p.Learner != c.learner && (best == nil || d.fit.Compare(best.fit) > 0) {
 				best = d
 			}
@@ -90,23 +90,23 @@ func (r *round) extend(c *vacancy, chains []*detour, i int) (best *detour) {
 func wantsLearners(rule Rule) bool { return rule.Fit(nil).Learners > 0 }
 
 // detourFor returns a detour that fills a vacancy better than any prospect does, or nil.
-func (r *round) detourFor(c *vacancy, floor *Fit) *detour {
-	if floor == nil || !wantsLearners(c.shard.rule) {
+func (r *round) detourFor(c *vacancy, minFit *Fit) *detour {
+	if minFit == nil || !wantsLearners(c.shard.rule) {
 		return nil
 	}
-	return r.findDetour(c, r.prospects(c), *floor)
+	return r.findDetour(c, r.prospects(c), *minFit)
 }
 
 // detourToImprove returns a shortest detour that replaces any replica of a shard and is safer than the floor, or nil.
-func (r *round) detourToImprove(sh *Shard, floor Fit) (best *detour) {
+func (r *round) detourToImprove(sh *Shard, minFit Fit) (best *detour) {
 	if !wantsLearners(sh.rule) {
 		return nil
 	}
 	for _, p := range r.v.placed(sh, nil) {
 		c := r.vacate(sh, p.Store.ID, p.Learner)
-		d := r.findDetour(&c, r.prospects(&c), floor)
+		d := r.findDetour(&c, r.prospects(&c), minFit)
 		if d == nil && p.Learner && r.couldHold(&c, p.Store) {
-			d = r.findDetour(&c, []*Store{p.Store}, floor)
+			d = r.findDetour(&c, []*Store{p.Store}, minFit)
 		}
 		if d != nil && (best == nil || cmp.Or(best.length-d.length, d.fit.Compare(best.fit)) > 0) {
 			best = d

@@ -165,7 +165,7 @@ func (a *projectedStore) hasRoom(n uint64, balance bool) bool {
 // If it reports none, that is a tenth of the disk, but at most 16 GiB.
 func (s *Store) keepFree(balance bool) uint64 {
 	share := min(s.DiskCapacity/100*10, 16<<30)
-	keep := freespace.ReplicaFloor(s.DiskLow, share, s.diskLowIsSet)
+	keep := freespace.MinFreeForReplicas(s.DiskLow, share, s.diskLowIsSet)
 	if s.DiskLow == 0 {
 		keep = share
 	}
@@ -219,7 +219,7 @@ func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 // pickStore chooses the store for a new replica of a shard; keep are the replicas that stay. The best fit wins. Among
 // equal fits, a store in a copyset with the other replicas wins if it is nearly as empty as the emptiest. Otherwise the
 // fewest replicas, the fewest bytes and the lowest id decide. If floor is not nil, a store with a worse fit is not chosen.
-func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, floor *Fit, tr *trace) (*Store, tally) {
+func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, minFit *Fit, tr *trace) (*Store, tally) {
 	var best *projectedStore
 	var bestFit Fit
 	var t tally
@@ -232,7 +232,7 @@ func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, floor *Fit, tr
 		if !rejected || f == filterLimit || f == filterFailed { // callers wait for such a store, unless its fit is too bad anyway
 			with[len(keep)] = Placed{a.Store, learner}
 			fit = sh.rule.Fit(with)
-			if floor != nil && !fit.keeps(*floor) {
+			if minFit != nil && !fit.keeps(*minFit) {
 				f, rejected = filterFit, true
 			}
 		}

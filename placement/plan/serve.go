@@ -118,11 +118,11 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		return
 	}
 	c.extra = from == nil && !c.learner
-	floor := r.floor(c)
-	if r.repairWithOwnStores(c, floor, tr) {
+	minFit := r.minFit(c)
+	if r.repairWithOwnStores(c, minFit, tr) {
 		return
 	}
-	if c.extra && floor == nil && r.dropEvenVoter(sh) {
+	if c.extra && minFit == nil && r.dropEvenVoter(sh) {
 		return
 	}
 	// The leader sends the data. With copysets, two stores lead all shards of a lost store. A longer queue there would not
@@ -133,12 +133,12 @@ func (r *round) repair(sh *Shard, tr *trace) {
 	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).repairs >= queue {
 		return
 	}
-	to, t := r.fill(c, floor, tr)
+	to, t := r.fill(c, minFit, tr)
 	// Removing a faulted replica makes nothing worse: it counts as a voter, but not as a live one.
 	if from != nil && from.Flags&PeerFaulted != 0 && r.v.stores[from.Store].alive {
 		own := r.v.stores[from.Store]
-		only := to == nil && t.rejected[filterLimit] == 0 && (floor == nil || !r.p.waitsForReports)
-		safest := floor != nil && own.Unhealthy == "" && own.takesReplicas() && r.couldHold(c, own) && c.fitOn(own).saferThan(*floor)
+		only := to == nil && t.rejected[filterLimit] == 0 && (minFit == nil || !r.p.waitsForReports)
+		safest := minFit != nil && own.Unhealthy == "" && own.takesReplicas() && r.couldHold(c, own) && c.fitOn(own).saferThan(*minFit)
 		if only || safest {
 			r.remove(sh, own.ID, priority(sh), "the replica is faulted and no other node can take its place, "+
 				"so it is rebuilt on the same node")
@@ -146,7 +146,7 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		}
 	}
 	if to == nil {
-		if floor == nil {
+		if minFit == nil {
 			r.recordUnserved(sh, "no node can hold the missing replica", t.candidates(nil, ""))
 		}
 		return
@@ -171,7 +171,7 @@ func (f Fit) lacks(learner bool) bool {
 }
 
 // repairWithOwnStores serves a vacancy whose best store has a replica in the other role. It returns false if there is no such store.
-func (r *round) repairWithOwnStores(c *vacancy, floor *Fit, tr *trace) bool {
+func (r *round) repairWithOwnStores(c *vacancy, minFit *Fit, tr *trace) bool {
 	sh := c.shard
 	promote := func(s *Store) {
 		if r.awaitsPair(c, s, tr) {
@@ -181,20 +181,20 @@ func (r *round) repairWithOwnStores(c *vacancy, floor *Fit, tr *trace) bool {
 	}
 	// If there is a learner that the rule does not ask for, promoting it is the quickest way to another voter.
 	ready, fit := r.bestSurplusLearner(c, func(s *Store) bool { return s.alive && sh.On(s.ID).Flags == 0 })
-	promotable := ready != nil && (floor == nil || !floor.saferThan(fit))
+	promotable := ready != nil && (minFit == nil || !minFit.saferThan(fit))
 	if promotable {
-		floor = &fit
+		minFit = &fit
 	}
 	other, otherFit := r.bestSurplusLearner(c, func(s *Store) bool { return r.couldHold(c, s) })
 	switch {
-	case other != nil && (floor == nil || otherFit.saferThan(*floor)):
+	case other != nil && (minFit == nil || otherFit.saferThan(*minFit)):
 		r.remove(sh, other.ID, priority(sh), "the learner has not caught up, and "+needsRole(sh, other, base.RoleVoter))
 		return true
 	case promotable:
 		promote(ready)
 		return true
 	}
-	switch d := r.detourFor(c, floor); {
+	switch d := r.detourFor(c, minFit); {
 	case d == nil:
 		return false
 	case d.freed.Learner:
@@ -256,14 +256,14 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 			r.removeSpare(sh, p, p.Store.String()+" is being emptied, and the shard has enough other replicas")
 			return
 		}
-		floor := r.floor(&c)
-		if d := r.detourFor(&c, floor); d != nil {
+		minFit := r.minFit(&c)
+		if d := r.detourFor(&c, minFit); d != nil {
 			r.beginDetour(sh, d)
 			return
 		}
-		to, t := r.fill(&c, floor, tr)
+		to, t := r.fill(&c, minFit, tr)
 		if to == nil {
-			if floor == nil {
+			if minFit == nil {
 				r.recordUnserved(sh, "no other node can take over the replica on "+p.Store.String(), t.candidates(nil, ""))
 			}
 			return
@@ -294,20 +294,20 @@ func (r *round) improve(sh *Shard, tr *trace, reason, unserved string) {
 	}
 	now := r.v.placed(sh, nil)
 	fit := sh.rule.Fit(now)
-	floor := fit.withoutPreferences()
+	minFit := fit.withoutPreferences()
 	for _, p := range now {
 		c := r.vacate(sh, p.Store.ID, p.Learner)
-		if f := r.floor(&c); f != nil && f.Compare(floor) > 0 {
-			floor = *f
+		if f := r.minFit(&c); f != nil && f.Compare(minFit) > 0 {
+			minFit = *f
 		}
 	}
-	if d := r.detourToImprove(sh, floor); d != nil {
+	if d := r.detourToImprove(sh, minFit); d != nil {
 		r.beginDetour(sh, d)
 		return
 	}
-	from, to, t := r.bestImprovement(sh, now, fit, floor, tr)
+	from, to, t := r.bestImprovement(sh, now, fit, minFit, tr)
 	if to == nil {
-		if t.rejected[filterLimit] == 0 && !floor.saferThan(fit) {
+		if t.rejected[filterLimit] == 0 && !minFit.saferThan(fit) {
 			r.recordUnserved(sh, unserved, t.candidates(nil, ""))
 		}
 		return
@@ -320,10 +320,10 @@ func (r *round) improve(sh *Shard, tr *trace, reason, unserved string) {
 
 // bestImprovement finds the replica and the target store whose move improves the placement most, and reaches the floor. to is nil
 // if no move does.
-func (r *round) bestImprovement(sh *Shard, now []Placed, fit, floor Fit, tr *trace) (from Placed, to *Store, t tally) {
+func (r *round) bestImprovement(sh *Shard, now []Placed, fit, minFit Fit, tr *trace) (from Placed, to *Store, t tally) {
 	pick := func(c *vacancy, tr *trace) (*Store, tally) {
-		if floor.saferThan(fit) { // that is worth a slow store, or another attempt
-			return r.fill(c, &floor, tr)
+		if minFit.saferThan(fit) { // that is worth a slow store, or another attempt
+			return r.fill(c, &minFit, tr)
 		}
 		return r.pickStore(sh, c.keep, c.learner, &fit, tr)
 	}

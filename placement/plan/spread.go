@@ -25,8 +25,8 @@ import (
 const maxTargetFailures = 3
 
 // keeps reports whether a placement is at least as good as the floor.
-func (f Fit) keeps(floor Fit) bool {
-	return f.Compare(floor) >= 0
+func (f Fit) keeps(minFit Fit) bool {
+	return f.Compare(minFit) >= 0
 }
 
 // withoutPreferences returns a floor that demands the constraints and the spread of f. A preference is not worth a wait.
@@ -106,24 +106,24 @@ func (r *round) prospects(c *vacancy) (stores []*Store) {
 	return stores
 }
 
-// floor returns the fit that the store for a vacancy must give, or nil if there is no prospect.
-func (r *round) floor(c *vacancy) (floor *Fit) {
+// minFit returns the fit that the store for a vacancy must give, or nil if there is no prospect.
+func (r *round) minFit(c *vacancy) (minFit *Fit) {
 	for _, s := range r.prospects(c) {
 		fit := c.fitOn(s).withoutPreferences()
-		if floor == nil || fit.Compare(*floor) > 0 {
-			floor = new(fit)
+		if minFit == nil || fit.Compare(*minFit) > 0 {
+			minFit = new(fit)
 		}
 	}
-	return floor
+	return minFit
 }
 
 // fill chooses the store for a vacancy. If it finds none although there is a floor, the caller must wait for a prospect.
-func (r *round) fill(c *vacancy, floor *Fit, tr *trace) (to *Store, t tally) {
+func (r *round) fill(c *vacancy, minFit *Fit, tr *trace) (to *Store, t tally) {
 	pick := func() {
 		if tr.on() {
 			tr.candidates = nil
 		}
-		to, t = r.pickStore(c.shard, c.keep, c.learner, floor, tr)
+		to, t = r.pickStore(c.shard, c.keep, c.learner, minFit, tr)
 	}
 	pick()
 	// A store that is slow, or was unwell a moment ago, is better than a replica too few or a worse spread.
@@ -136,7 +136,7 @@ func (r *round) fill(c *vacancy, floor *Fit, tr *trace) (to *Store, t tally) {
 		r.p.backoffs[c.shard.ID].retryFailedStores()
 		pick()
 	}
-	if to == nil && floor != nil {
+	if to == nil && minFit != nil {
 		tr.note("spread", "the replica waits for a node that keeps the shard's spread")
 	}
 	return to, t

@@ -357,7 +357,7 @@ func (r *run) batch(op *wire.Op) error {
 	r.number = 0
 	begin, held, err := r.steps(op, op.Value)
 	if held {
-		if len(r.writes) != begin.mark+1 {
+		if len(r.writes) != begin.firstWrite+1 {
 			r.number = 0
 		}
 		r.decided(op, result{code: wire.OK, detail: uint64(r.number), version: r.versionOf(op)})
@@ -387,9 +387,9 @@ func (r *run) fenced(op *wire.Op) error {
 
 // savepoint is the state before the writes of a Batch.
 type savepoint struct {
-	mark    int // in writes
-	stats   engine.Stats
-	removed uint64
+	firstWrite int // in writes
+	stats      engine.Stats
+	removed    uint64
 }
 
 // errDue ends a run of steps that has met an expired row.
@@ -413,7 +413,7 @@ func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err 
 	}
 	for swept := false; ; swept = true {
 		begin = savepoint{len(r.writes), r.m.state.Stats, r.m.removed}
-		if held, err = r.runSteps(op, steps, begin.mark, swept); !held {
+		if held, err = r.runSteps(op, steps, begin.firstWrite, swept); !held {
 			r.takeBack(begin)
 		}
 		if err != errDue {
@@ -431,7 +431,7 @@ func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err 
 }
 
 // runSteps evaluates conditions and collects writes, until a step fails.
-func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bool, err error) {
+func (r *run) runSteps(op *wire.Op, steps []byte, firstWrite int, swept bool) (held bool, err error) {
 	defer r.own.reset(maxKeptSteps)
 	room := r.copied + max(base.MaxBatchSize-len(steps), 0)
 	for i, s := range wire.Steps(steps) {
@@ -439,9 +439,9 @@ func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bo
 		s = s.Committed(r.versionOf(op))
 		switch {
 		case s.Code == wire.OpCheckRange:
-			held, err = r.rangeHolds(&s, mark)
+			held, err = r.rangeHolds(&s, firstWrite)
 		case s.Reveals(), s.Code == wire.OpPutFor && s.Arg == 0:
-			if cur, err = r.lookup(s.Key, mark); !swept && r.due(cur) {
+			if cur, err = r.lookup(s.Key, firstWrite); !swept && r.due(cur) {
 				err = errDue
 			} else if r.overdue(s.Key, cur.expiry) {
 				r.respond(op, Locked(nil))
@@ -472,8 +472,8 @@ func (r *run) runSteps(op *wire.Op, steps []byte, mark int, swept bool) (held bo
 
 // takeBack drops the writes since a savepoint.
 func (r *run) takeBack(to savepoint) {
-	clear(r.writes[to.mark:])
-	r.writes = r.writes[:to.mark]
+	clear(r.writes[to.firstWrite:])
+	r.writes = r.writes[:to.firstWrite]
 	r.m.state.Stats, r.m.removed = to.stats, to.removed
 }
 
@@ -519,13 +519,13 @@ func (r *run) write(s *wire.Sub, version uint64) {
 
 // rangeHolds evaluates a CheckRange: first the rows that this call has written, then those of the engine that it has not
 // touched.
-func (r *run) rangeHolds(s *wire.Sub, mark int) (bool, error) {
+func (r *run) rangeHolds(s *wire.Sub, firstWrite int) (bool, error) {
 	span, left := s.Span(), int64(s.Rows())
 	counted := make(map[string]bool)
 	for i := range r.writes {
 		if w := &r.writes[i]; w.kind == writePut && span.Contains(w.key) && !counted[string(w.key)] {
 			counted[string(w.key)] = true
-			if cur, _ := r.written(w.key, mark); cur.version > s.Arg || r.overdue(w.key, cur.expiry) {
+			if cur, _ := r.written(w.key, firstWrite); cur.version > s.Arg || r.overdue(w.key, cur.expiry) {
 				return false, nil
 			} else if cur.version != 0 {
 				left--
@@ -539,7 +539,7 @@ func (r *run) rangeHolds(s *wire.Sub, mark int) (bool, error) {
 			return false, err
 		}
 		for from = nil; it.Valid() && left >= 0 && from == nil; it.Next() {
-			if _, ok := r.written(it.Key(), mark); ok {
+			if _, ok := r.written(it.Key(), firstWrite); ok {
 				from = r.seen.deletedUntil(it.Key()) // nothing would bound a walk over these
 			} else if left--; it.Header().Version > s.Arg || r.overdue(it.Key(), it.Header().Expiry) {
 				left = -1

@@ -13,10 +13,10 @@ type current struct {
 	value   []byte
 }
 
-// lookup returns what key holds after all writes so far. Those before mark are certain; those from mark on belong to
+// lookup returns what key holds after all writes so far. Those before firstWrite are certain; those from firstWrite on belong to
 // the Batch at hand and may yet be taken back.
-func (r *run) lookup(key []byte, mark int) (current, error) {
-	if cur, ok := r.written(key, mark); ok {
+func (r *run) lookup(key []byte, firstWrite int) (current, error) {
+	if cur, ok := r.written(key, firstWrite); ok {
 		return cur, nil
 	}
 	get := r.m.engine.GetOnce
@@ -35,12 +35,12 @@ func (r *run) lookup(key []byte, mark int) (current, error) {
 }
 
 // written is lookup without the engine; ok is false if no write of this call has touched key.
-func (r *run) written(key []byte, mark int) (cur current, ok bool) {
-	r.own.index(r.writes, mark, len(r.writes))
+func (r *run) written(key []byte, firstWrite int) (cur current, ok bool) {
+	r.own.index(r.writes, firstWrite, len(r.writes))
 	if cur, ok := r.own.find(r.writes, key); ok {
 		return cur, true
 	}
-	r.seen.index(r.writes, 0, mark)
+	r.seen.index(r.writes, 0, firstWrite)
 	return r.seen.find(r.writes, key)
 }
 

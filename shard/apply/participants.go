@@ -369,7 +369,7 @@ func (r *run) prepare(op *wire.Op) error {
 	}
 	begin, held, err := r.steps(op, p.Steps)
 	if held {
-		puts := asPuts(p.Steps, r.writes[begin.mark:])
+		puts := asPuts(p.Steps, r.writes[begin.firstWrite:])
 		if puts != nil {
 			asked.Steps = puts
 		}

@@ -106,7 +106,7 @@ func (n *liveNode) start() {
 		cfg.Liveness = newMonitor(n.id, n.incarnation, n.clock(), n.c.how.stores, n.sendLiveness)
 	}
 	if n.c.how.moves {
-		cfg.Snapshots, cfg.Compaction = carrier{n}, shard.Compaction{FloorBytes: 2 << 10, ShardCapBytes: 4 << 10, Factor: 1}
+		cfg.Snapshots, cfg.Compaction = carrier{n}, shard.Compaction{MinBytes: 2 << 10, ShardCapBytes: 4 << 10, Factor: 1}
 		cfg.Merges, cfg.MergeTimeout = n, 3*time.Second
 	}
 	if store, err = shard.New(cfg); err != nil {

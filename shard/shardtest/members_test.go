@@ -101,7 +101,7 @@ func (sc *script) members() string {
 			}
 			continue
 		}
-		if m, ok, err := n.eng.Mark(sc.id); err != nil {
+		if m, ok, err := n.eng.ReplicaIDs(sc.id); err != nil {
 			sc.t.Fatal(err)
 		} else if ok {
 			fmt.Fprintf(&b, "%s removed, next %d\n", n.id, m.NextReplicaID)

@@ -374,7 +374,7 @@ func (o *observer) boots(s base.StoreID, logs map[base.ShardID]*diskLog) {
 		if hard.Term < m.term {
 			o.failLocked("%s restarts in term %d of %s after messages of term %d", s, hard.Term, shard, m.term)
 		}
-		vote, voted := g.votes[ballot{hard.Term, d.st.Mark.ReplicaID}]
+		vote, voted := g.votes[ballot{hard.Term, d.st.IDs.ReplicaID}]
 		if voted && base.ReplicaID(hard.Vote) != vote {
 			o.failLocked("%s restarts in term %d of %s with a vote for %d after one for %d",
 				s, hard.Term, shard, hard.Vote, vote)

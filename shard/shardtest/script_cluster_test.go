@@ -55,7 +55,7 @@ func (sc *script) cluster(d *datadriven.TestData) {
 	logBytes := uint64(number(sc.t, d, "log-bytes", fillBytes))
 	s := newSim(sc.t, seeds.One(sc.t), newObserver(sc.t), func(c *shard.Config) {
 		c.CommitNotice, c.BusyBytes = -1, -1 // followers apply entries at once
-		c.Compaction = shard.Compaction{FloorBytes: logBytes, ShardCapBytes: logBytes}
+		c.Compaction = shard.Compaction{MinBytes: logBytes, ShardCapBytes: logBytes}
 		sc.connect(c)
 	})
 	sc.s = s
@@ -142,7 +142,7 @@ func (sc *script) condense(trace string) string {
 func (sc *script) describeDisk(e *engine.Engine, votes bool) string {
 	var parts []string
 	for _, id := range sc.shards {
-		mark, ok, err := e.Mark(id)
+		mark, ok, err := e.ReplicaIDs(id)
 		sc.must(err)
 		switch {
 		case !ok:
@@ -171,7 +171,7 @@ func (sc *script) describeDisk(e *engine.Engine, votes bool) string {
 func (sc *script) describeStored(e *engine.Engine, id base.ShardID, votes bool) string {
 	st, _, err := e.ReplicaState(id)
 	sc.must(err)
-	out := describeReplica(id, st.Mark.ReplicaID, st.Desc, st.Applied.Freeze)
+	out := describeReplica(id, st.IDs.ReplicaID, st.Desc, st.Applied.Freeze)
 	for _, m := range st.Applied.Merges {
 		outcome := "aborted"
 		if m.Committed {

@@ -221,7 +221,7 @@ func (s *sim) start(n *node) {
 // forgetRemoved tells the observer which replicas a store no longer has.
 func (s *sim) forgetRemoved(n *node) {
 	s.obs.forget(n.id, func(id base.ShardID) bool {
-		m, ok, err := n.eng.Mark(id)
+		m, ok, err := n.eng.ReplicaIDs(id)
 		if err != nil {
 			s.t.Fatal(err)
 		}

@@ -169,15 +169,15 @@ func (b *Batch) SetApplied(shard base.ShardID, a *layout.AppliedState) {
 	layout.PutApplied(v, a)
 }
 
-// SetMark stores a replica mark.
-func (b *Batch) SetMark(shard base.ShardID, m layout.ReplicaMark) {
-	if err := layout.CheckMark(m); err != nil {
+// SetIDRecord stores an id record.
+func (b *Batch) SetIDRecord(shard base.ShardID, m layout.IDRecord) {
+	if err := layout.CheckIDRecord(m); err != nil {
 		b.w.Invalid(fmt.Errorf("shard %s: %w", shard, err))
 		return
 	}
-	k, v := b.w.Set(layout.ShardKeyLen, layout.MarkLen)
-	layout.PutShardKey(k, layout.SpanMark, shard)
-	layout.PutMark(v, m)
+	k, v := b.w.Set(layout.ShardKeyLen, layout.IDRecordLen)
+	layout.PutShardKey(k, layout.SpanIDRecord, shard)
+	layout.PutIDRecord(v, m)
 }
 
 // SetDescriptor stores the descriptor of a shard with a replica here.

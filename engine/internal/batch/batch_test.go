@@ -17,7 +17,7 @@ func TestAnInvalidWriteIsRememberedUntilReset(t *testing.T) {
 		"a delete of a local key":  func(b *Batch) { b.Delete(layout.IdentKey()) },
 		"an inverted range":        func(b *Batch) { b.DeleteRange(row, row[:1]) },
 		"a range across families":  func(b *Batch) { b.DeleteRange(row, []byte{base.SpaceSystem, 'k'}) },
-		"a mark without a next id": func(b *Batch) { b.SetMark(7, layout.ReplicaMark{ReplicaID: 1}) },
+		"a mark without a next id": func(b *Batch) { b.SetIDRecord(7, layout.IDRecord{ReplicaID: 1}) },
 		"a merge into itself":      func(b *Batch) { b.MergeReplica(7, 7) },
 	} {
 		b := NewPool(enginetest.NewDB(t), rowcache.New(1<<20), lifecycle.New(nil)).Get()

@@ -16,7 +16,7 @@ import (
 // A replica is created, split, merged or removed in a single synced batch, called a boundary step (rule I2). A crash therefore
 // leaves the store either before or after the whole step.
 
-// CreateReplica writes the first state of a replica of a new shard: mark, descriptor, applied, truncated and hard state
+// CreateReplica writes the first state of a replica of a new shard: id record, descriptor, applied, truncated and hard state
 // at InitialIndex and InitialTerm, and the shard's first data with version timestamp. Commit it synced.
 func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, timestamp uint64, data []layout.KV) {
 	st := (&SplitRight{Desc: d, Replica: id, Timestamp: timestamp}).State()
@@ -36,14 +36,14 @@ func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, timestamp u
 
 // SetReplica writes the five records of an initialised replica.
 func SetReplica(b *Batch, st *layout.ReplicaState) {
-	b.SetMark(st.Shard, st.Mark)
+	b.SetIDRecord(st.Shard, st.IDs)
 	b.SetDescriptor(st.Desc)
 	b.SetApplied(st.Shard, &st.Applied)
 	b.SetHardState(st.Shard, st.Hard)
 	b.SetTruncated(st.Shard, st.Truncated)
 }
 
-// CreateUninitialised writes the mark {id, id+1} of a replica that awaits its first Raft snapshot, and its HardState unless that
+// CreateUninitialised writes the id record {id, id+1} of a replica that awaits its first Raft snapshot, and its HardState unless that
 // is zero. It clears the shard's other records; any rows were removed with the previous replica. Commit the batch synced before
 // the replica responds to any message, because a vote must survive a crash.
 func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard raftpb.HardState) {
@@ -52,10 +52,10 @@ func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard 
 		return
 	}
 	// A shard without a replica has no records. Needless tombstones would make the replica's first Raft snapshot wait for a flush.
-	if m, _, err := replicas.Mark(b.w.pool.db, shard); err != nil || m.ReplicaID != 0 {
+	if m, _, err := replicas.ReplicaIDs(b.w.pool.db, shard); err != nil || m.ReplicaID != 0 {
 		b.w.ClearLocal(shard)
 	}
-	b.SetMark(shard, layout.ReplicaMark{ReplicaID: id, NextReplicaID: id + 1})
+	b.SetIDRecord(shard, layout.IDRecord{ReplicaID: id, NextReplicaID: id + 1})
 	if hard != (raftpb.HardState{}) {
 		b.SetHardState(shard, hard)
 	}
@@ -79,7 +79,7 @@ func (r *SplitRight) State() layout.ReplicaState {
 	conf := layout.ConfStateOf(r.Desc)
 	st := layout.ReplicaState{
 		Shard: r.Desc.Shard, Desc: r.Desc,
-		Mark: layout.ReplicaMark{ReplicaID: r.Replica, NextReplicaID: r.Desc.NextReplicaID},
+		IDs: layout.IDRecord{ReplicaID: r.Replica, NextReplicaID: r.Desc.NextReplicaID},
 		Applied: layout.AppliedState{
 			Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf, Timestamp: r.Timestamp, Stats: r.Stats, EndSince: r.EndSince,
 			Atomic: r.Atomic,
@@ -107,7 +107,7 @@ func (b *Batch) SplitReplica(left base.ShardID, r SplitRight) {
 	b.copySessions(left, st.Shard, r.Atomic.SessionFloor)
 }
 
-// MergedAway, as the NextReplicaID of a mark, means that the shard was merged into its left neighbour.
+// MergedAway, as the NextReplicaID of an id record, means that the shard was merged into its left neighbour.
 const MergedAway = base.ReplicaID(math.MaxUint64)
 
 // MergeReplica removes the replica of shard from, which is merged into shard into. Its records and Raft log are deleted, its rows
@@ -124,7 +124,7 @@ func (b *Batch) MergeReplica(from, into base.ShardID) {
 		return
 	}
 	b.w.ClearLocal(from)
-	b.SetMark(from, layout.ReplicaMark{NextReplicaID: MergedAway})
+	b.SetIDRecord(from, layout.IDRecord{NextReplicaID: MergedAway})
 }
 
 // moveSessions copies the records of one shard that win over the other's. The originals go with everything else.
@@ -155,19 +155,19 @@ func (b *Batch) moveSessions(from, into base.ShardID) error {
 	})
 }
 
-// Removal describes a replica that leaves the store, and the mark that stays behind.
+// Removal describes a replica that leaves the store, and the id record that stays behind.
 type Removal struct {
 	Shard base.ShardID
-	Mark  layout.ReplicaMark // ReplicaID 0
-	Desc  *base.Descriptor   // the rows and request records in its range are deleted; nil for an uninitialised replica
+	IDs   layout.IDRecord  // ReplicaID 0
+	Desc  *base.Descriptor // the rows and request records in its range are deleted; nil for an uninitialised replica
 }
 
 // CheckRemoval verifies that r can be carried out.
 func CheckRemoval(r *Removal) error {
 	switch {
-	case r.Shard == 0 || r.Mark.ReplicaID != 0 || r.Mark.NextReplicaID == 0:
+	case r.Shard == 0 || r.IDs.ReplicaID != 0 || r.IDs.NextReplicaID == 0:
 		return fmt.Errorf("remove replica of %s: the tombstone has replica id %d (want 0) and next replica id %d (want above 0)",
-			r.Shard, r.Mark.ReplicaID, r.Mark.NextReplicaID)
+			r.Shard, r.IDs.ReplicaID, r.IDs.NextReplicaID)
 	case r.Desc != nil && r.Desc.Shard != r.Shard:
 		return fmt.Errorf("remove replica of %s: the descriptor belongs to another shard, %s", r.Shard, r.Desc.Shard)
 	case r.Desc != nil && !layout.OwnsData(r.Desc):
@@ -176,7 +176,7 @@ func CheckRemoval(r *Removal) error {
 	return nil
 }
 
-// RemoveReplica deletes a replica: its records, its log, its sessions and its data, and leaves the mark. It is one
+// RemoveReplica deletes a replica: its records, its log, its sessions and its data, and leaves the id record. It is one
 // boundary step (rule I2): commit the batch synced. A crash leaves the whole replica or none of it. The space comes
 // back when Pebble compacts the range tombstones.
 func (b *Batch) RemoveReplica(r Removal) {
@@ -190,5 +190,5 @@ func (b *Batch) RemoveReplica(r Removal) {
 		b.w.ClearRequests(r.Desc.Start, r.Desc.End)
 		b.w.Removed = append(b.w.Removed, r.Desc)
 	}
-	b.SetMark(r.Shard, r.Mark)
+	b.SetIDRecord(r.Shard, r.IDs)
 }

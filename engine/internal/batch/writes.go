@@ -176,7 +176,7 @@ func (w *Writes) SetRecord(key, value []byte) {
 	copy(v, value)
 }
 
-// ClearLocal deletes all records of a shard except its mark. The descriptor and the applied state are deleted as single keys,
+// ClearLocal deletes all records of a shard except its id record. The descriptor and the applied state are deleted as single keys,
 // because range tombstones in their spans would slow down every start.
 func (w *Writes) ClearLocal(shard base.ShardID) {
 	w.direct(shard)

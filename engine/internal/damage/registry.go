@@ -44,8 +44,8 @@ import (
 )
 
 const (
-	// DefaultHold is how long a background job that has met damage is held.
-	DefaultHold = time.Minute
+	// DefaultDelay is how long a background job that has met damage is held.
+	DefaultDelay = time.Minute
 	// retryWindow is how long the disk may fail the reads of a file before the file counts as damaged.
 	retryWindow = 5 * time.Second
 	// maxCorruptFiles bounds the number of files in a Registry.
@@ -67,7 +67,7 @@ type Config struct {
 	Dir       storefs.Dir // unguarded, because the guard reports a missing file as damage
 	State     *lifecycle.State
 	Events    *eventlog.Log
-	Hold      time.Duration       // see DefaultHold
+	Delay     time.Duration       // see DefaultDelay
 	OnCorrupt func(lo, hi []byte) // called by Run for each damaged range; may be nil
 
 	Corruptions, Repaired prometheus.Counter
@@ -143,7 +143,7 @@ func (d *Registry) Found(path string, keys lsm.Range, detail string) {
 	}
 	d.Held.Add(1)
 	defer d.Held.Add(-1)
-	d.sleep(d.Hold)
+	d.sleep(d.Delay)
 }
 
 // FoundFile is Found for a file whose keys are unknown.

@@ -33,10 +33,10 @@ type ReplicaPhase uint8
 
 // The states of a replica that has records.
 const (
-	ReplicaRemoved       ReplicaPhase = iota + 1 // only its mark remains, as a tombstone
-	ReplicaUninitialised                         // it has a mark and perhaps a HardState: it may vote, and waits for a Raft snapshot
+	ReplicaRemoved       ReplicaPhase = iota + 1 // only its id record remains, as a tombstone
+	ReplicaUninitialised                         // it has an id record and perhaps a HardState: it may vote, and waits for a Raft snapshot
 	ReplicaInitialised
-	ReplicaUnmarked // it has records but no mark, which never happens in a healthy store
+	ReplicaUnmarked // it has records but no id record, which never happens in a healthy store
 )
 
 // String returns removed, uninitialised, initialised or unmarked.
@@ -51,7 +51,7 @@ func (l ReplicaPhase) String() string {
 type InspectedReplica struct {
 	Shard        base.ShardID
 	Phase        ReplicaPhase
-	Mark         layout.ReplicaMark
+	IDs          layout.IDRecord
 	Desc         *base.Descriptor
 	Applied      *layout.AppliedState
 	Hard         *raftpb.HardState
@@ -187,7 +187,7 @@ func (in *inspector) problem(shard base.ShardID, format string, args ...any) {
 	in.out.Problems = append(in.out.Problems, Problem{Shard: shard, Text: storeerr.OneLine(fmt.Sprintf(format, args...))})
 }
 
-// replica returns the entry of a shard. A new entry is unmarked, because the marks are read first.
+// replica returns the entry of a shard. A new entry is unmarked, because the id records are read first.
 func (in *inspector) replica(shard base.ShardID) *InspectedReplica {
 	r := in.at[shard]
 	if r == nil {
@@ -232,12 +232,12 @@ func (in *inspector) record(what string, span byte, f func(shard base.ShardID, v
 }
 
 func (in *inspector) spans() {
-	in.record("mark", layout.SpanMark, func(shard base.ShardID, v []byte) error {
+	in.record("mark", layout.SpanIDRecord, func(shard base.ShardID, v []byte) error {
 		r := in.replica(shard)
 		var err error
-		r.Mark, err = layout.DecodeMark(v)
+		r.IDs, err = layout.DecodeIDRecord(v)
 		r.Phase = ReplicaRemoved
-		if r.Mark.ReplicaID != 0 || err != nil {
+		if r.IDs.ReplicaID != 0 || err != nil {
 			r.Phase = ReplicaUninitialised
 		}
 		return err
@@ -328,7 +328,7 @@ func (in *inspector) checkReplicas(db *pebble.DB) {
 	for _, shard := range slices.Sorted(maps.Keys(in.at)) {
 		r := in.at[shard]
 		in.checkReplica(r)
-		if r.Desc != nil && r.Mark.ReplicaID != 0 {
+		if r.Desc != nil && r.IDs.ReplicaID != 0 {
 			r.Phase = ReplicaInitialised
 			live = append(live, r)
 			r.DataBytes = lsm.ApproxBytes(db, r.Desc.Start, r.Desc.End)
@@ -375,8 +375,8 @@ func (in *inspector) checkReplica(r *InspectedReplica) {
 		p("incomplete state: there is a descriptor, but records are missing: applied %t, truncated %t, hard %t",
 			r.Applied != nil, r.Truncated != nil, r.Hard != nil)
 	}
-	if _, ok := r.Desc.Replica(r.Mark.ReplicaID); !ok {
-		p("replica %d is not listed in its descriptor %s", r.Mark.ReplicaID, r.Desc)
+	if _, ok := r.Desc.Replica(r.IDs.ReplicaID); !ok {
+		p("replica %d is not listed in its descriptor %s", r.IDs.ReplicaID, r.Desc)
 	}
 	if r.Truncated == nil {
 		return

@@ -19,11 +19,11 @@ func TestTheIndexesOfAReplicaMustFitTogether(t *testing.T) {
 		"but 21 is committed":     func(r *InspectedReplica) { r.Hard.Commit = 21 },
 		"records are missing":     func(r *InspectedReplica) { r.Hard = nil },
 		"there is no descriptor":  func(r *InspectedReplica) { r.Desc = nil },
-		"replica 3 is not listed": func(r *InspectedReplica) { r.Mark.ReplicaID = 3 },
+		"replica 3 is not listed": func(r *InspectedReplica) { r.IDs.ReplicaID = 3 },
 		"removed, but has other":  func(r *InspectedReplica) { r.Phase = ReplicaRemoved },
 	} {
 		r := &InspectedReplica{
-			Shard: 7, Phase: ReplicaUninitialised, Mark: layout.ReplicaMark{ReplicaID: 1}, Desc: enginetest.Desc(7, 0, 10),
+			Shard: 7, Phase: ReplicaUninitialised, IDs: layout.IDRecord{ReplicaID: 1}, Desc: enginetest.Desc(7, 0, 10),
 			Applied: &layout.AppliedState{Index: 15}, Hard: &raftpb.HardState{Commit: 18}, Truncated: &layout.TruncatedState{Index: 10},
 			LogFirst: 11, LogLast: 20, Entries: 10,
 		}

@@ -7,7 +7,7 @@
 // INVARIANT(late): Pebble together with Records holds what the write-ahead log holds, and a record in Records is newer than the
 // same record in Pebble. Records are therefore drained into the memtable (rule D7):
 //
-//   - before a checkpoint marks the log, because no start replays the batches before the mark;
+//   - before a checkpoint begins, because no start replays the batches before it;
 //   - before they are read from Pebble;
 //   - before a batch or an ingestion changes the records of their shard in Pebble, because a later drain would undo that change.
 //

@@ -13,7 +13,7 @@
 //	0x01 's' 't' store           write counter of a store
 //	0x01 's' 'a'                 latest access document
 //	0x01 's' 'v'                 ceiling of versions
-//	0x01 'm' shard               ReplicaMark     \
+//	0x01 'm' shard               IDRecord     \
 //	0x01 'd' shard               Descriptor       } small spans, which a start reads in full
 //	0x01 'a' shard               AppliedState    /
 //	0x01 'c' shard session       client session

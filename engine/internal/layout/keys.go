@@ -15,14 +15,14 @@ import (
 const (
 	SpaceLocal byte = 0x01
 
-	SpanApplied byte = 'a'
-	SpanSession byte = 'c'
-	SpanDesc    byte = 'd'
-	SpanExpiry  byte = 'e'
-	SpanRequest byte = 'i'
-	SpanMark    byte = 'm'
-	SpanRaft    byte = 'r'
-	SpanStore   byte = 's'
+	SpanApplied  byte = 'a'
+	SpanSession  byte = 'c'
+	SpanDesc     byte = 'd'
+	SpanExpiry   byte = 'e'
+	SpanRequest  byte = 'i'
+	SpanIDRecord byte = 'm'
+	SpanRaft     byte = 'r'
+	SpanStore    byte = 's'
 
 	RaftHard      byte = 'h'
 	RaftLog       byte = 'l'

@@ -58,7 +58,7 @@ func goldenValues() map[string]struct {
 	fixed := ident
 	fixed.Peers, fixed.Meta = nil, nil
 	peer := PeerRecord{Store: 2, Addr: "node2.example:7400", Incarnation: 9}
-	mark := ReplicaMark{ReplicaID: 3, NextReplicaID: 9}
+	mark := IDRecord{ReplicaID: 3, NextReplicaID: 9}
 	hard := raftpb.HardState{Term: 7, Vote: 3, Commit: 0x0102030405060708}
 	trunc, truncV1 := TruncatedState{Index: 11, Term: 6, Conf: goldenConf}, TruncatedState{Index: 11, Term: 6}
 	applied := AppliedState{
@@ -97,8 +97,8 @@ func goldenValues() map[string]struct {
 	expiring := plain
 	expiring.Expiry = 0x4142434445464748
 	return map[string]row{
-		"mark": {enc(MarkLen, func(b []byte) { PutMark(b, mark) }), mark,
-			func(b []byte) (any, error) { return DecodeMark(b) }},
+		"mark": {enc(IDRecordLen, func(b []byte) { PutIDRecord(b, mark) }), mark,
+			func(b []byte) (any, error) { return DecodeIDRecord(b) }},
 		"hard": {enc(HardLen, func(b []byte) { PutHard(b, hard) }), hard,
 			func(b []byte) (any, error) { return DecodeHard(b) }},
 		"truncated_v2": {enc(TruncLen(&trunc), func(b []byte) { PutTruncated(b, &trunc) }), trunc,
@@ -189,7 +189,7 @@ func TestKeysMatchTheGoldenFile(t *testing.T) {
 	const shard = base.ShardID(0x0102030405060708)
 	var all []byte
 	for _, k := range [][]byte{
-		IdentKey(), MetaKey(), PeerKey(9), ShardKey(SpanMark, shard), ShardKey(SpanDesc, shard),
+		IdentKey(), MetaKey(), PeerKey(9), ShardKey(SpanIDRecord, shard), ShardKey(SpanDesc, shard),
 		ShardKey(SpanApplied, shard), ShardKey(SpanSession, shard), StateKey(shard, RaftHard),
 		StateKey(shard, RaftTruncated), LogKey(shard, 0x1112), FenceKey(9), RecoveryKey(), TallyKey(9), AccessKey(),
 	} {
@@ -231,8 +231,8 @@ func fuzzDecoder(f *testing.F, name string, again func(b []byte) ([]byte, error)
 
 func FuzzMark(f *testing.F) {
 	fuzzDecoder(f, "mark", func(b []byte) ([]byte, error) {
-		m, err := DecodeMark(b)
-		return enc(MarkLen, func(d []byte) { PutMark(d, m) }), err
+		m, err := DecodeIDRecord(b)
+		return enc(IDRecordLen, func(d []byte) { PutIDRecord(d, m) }), err
 	})
 }
 

@@ -18,16 +18,16 @@ const (
 	InitialTerm  = 5
 )
 
-// ReplicaMark records which replica of a shard exists on the store, and outlives the replica as a tombstone. A replica exists if
+// IDRecord records which replica of a shard exists on the store, and outlives the replica as a tombstone. A replica exists if
 // and only if ReplicaID > 0. Any other id below NextReplicaID can never be created again.
 //
-// INVARIANT(mark): ReplicaID == 0 || ReplicaID < NextReplicaID.
-type ReplicaMark struct {
+// INVARIANT(ids): ReplicaID == 0 || ReplicaID < NextReplicaID.
+type IDRecord struct {
 	ReplicaID     base.ReplicaID
 	NextReplicaID base.ReplicaID
 }
 
-func CheckMark(m ReplicaMark) error {
+func CheckIDRecord(m IDRecord) error {
 	if m.ReplicaID != 0 && m.ReplicaID >= m.NextReplicaID {
 		return fmt.Errorf("mark: replica id %d is not below next replica id %d", m.ReplicaID, m.NextReplicaID)
 	}
@@ -125,17 +125,17 @@ type TruncatedState struct {
 	Conf        raftpb.ConfState
 }
 
-// ReplicaState is everything that a starting store reads about one replica. Desc is nil for a replica that has a mark but has not
+// ReplicaState is everything that a starting store reads about one replica. Desc is nil for a replica that has an id record but has not
 // received its first Raft snapshot; Applied and Truncated are then zero.
 type ReplicaState struct {
 	Shard     base.ShardID
-	Mark      ReplicaMark
+	IDs       IDRecord
 	Desc      *base.Descriptor
 	Applied   AppliedState
 	Truncated TruncatedState
 	Hard      raftpb.HardState
 	// Damage is set if the replica has lost records, and with them its votes and acknowledgements. Such a replica must never run
-	// again, and all fields but Shard and Mark may be empty.
+	// again, and all fields but Shard and IDs may be empty.
 	Damage string
 }
 

@@ -14,7 +14,7 @@ import (
 
 // The encodings of replica state. Numbers are big-endian, and the layout version comes first:
 //
-//	ReplicaMark     u8 version | u64 replica | u64 next replica
+//	IDRecord        u8 version | u64 replica | u64 next replica
 //	HardState       u8 version | u64 term | u64 vote | u64 commit
 //	TruncatedState  u8 version 2 | u64 index | u64 term | conf      (version 1 had no conf)
 //	AppliedState    u8 version 2 | u64 index | u64 term | u64 timestamp | u64 put bytes | u64 put ops | u64 delete ops
@@ -35,7 +35,7 @@ const (
 	V1 = 1
 	V2 = 2
 
-	MarkLen         = 1 + 8 + 8
+	IDRecordLen     = 1 + 8 + 8
 	HardLen         = 1 + 8 + 8 + 8
 	truncLenV1      = 1 + 8 + 8
 	confFixedLen    = 5
@@ -85,20 +85,20 @@ func checkVersion(what string, b []byte, version byte, want int, exact bool) err
 
 func U64At(b []byte, at int) uint64 { return binary.BigEndian.Uint64(b[at:]) }
 
-func PutMark(dst []byte, m ReplicaMark) {
-	_ = dst[MarkLen-1]
+func PutIDRecord(dst []byte, m IDRecord) {
+	_ = dst[IDRecordLen-1]
 	dst[0] = V1
 	binary.BigEndian.PutUint64(dst[1:], uint64(m.ReplicaID))
 	binary.BigEndian.PutUint64(dst[9:], uint64(m.NextReplicaID))
 }
 
-func DecodeMark(b []byte) (ReplicaMark, error) {
-	if err := Check("replica mark", b, MarkLen, true); err != nil {
-		return ReplicaMark{}, err
+func DecodeIDRecord(b []byte) (IDRecord, error) {
+	if err := Check("replica mark", b, IDRecordLen, true); err != nil {
+		return IDRecord{}, err
 	}
-	m := ReplicaMark{ReplicaID: base.ReplicaID(U64At(b, 1)), NextReplicaID: base.ReplicaID(U64At(b, 9))}
-	if err := CheckMark(m); err != nil {
-		return ReplicaMark{}, fmt.Errorf("%w: %w", err, storeerr.ErrCorrupt)
+	m := IDRecord{ReplicaID: base.ReplicaID(U64At(b, 1)), NextReplicaID: base.ReplicaID(U64At(b, 9))}
+	if err := CheckIDRecord(m); err != nil {
+		return IDRecord{}, fmt.Errorf("%w: %w", err, storeerr.ErrCorrupt)
 	}
 	return m, nil
 }
@@ -502,21 +502,21 @@ func DecodeValue(b []byte) (h ValueHeader, user []byte, err error) {
 	return h, user, nil
 }
 
-// damagedMark is the first byte of the record that replaces the TruncatedState of a replica that has lost records. A binary that
+// damagedMarker is the first byte of the record that replaces the TruncatedState of a replica that has lost records. A binary that
 // does not know this record refuses the store, just as it would refuse the damage itself.
-const damagedMark = 0xff
+const damagedMarker = 0xff
 
 // maxDamageText bounds the reason in it, in bytes.
 const maxDamageText = 500
 
 // DamageRecord returns the record that replaces a damaged replica's TruncatedState.
 func DamageRecord(why string) []byte {
-	return append([]byte{damagedMark}, why[:min(len(why), maxDamageText)]...)
+	return append([]byte{damagedMarker}, why[:min(len(why), maxDamageText)]...)
 }
 
 // DamageOf returns the reason stored in a DamageRecord. It returns false for any other record.
 func DamageOf(truncated []byte) (string, bool) {
-	if len(truncated) == 0 || truncated[0] != damagedMark {
+	if len(truncated) == 0 || truncated[0] != damagedMarker {
 		return "", false
 	}
 	return "its records are damaged: " + string(truncated[1:]), true

@@ -80,7 +80,7 @@ func (s *Logs) CacheBytes() int64 { return s.cache.bytes.Load() }
 // Open opens the log of a replica with the stored state st. It fails with ErrCorrupt if the log ends before the applied or
 // committed index.
 func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
-	name := base.ReplicaName(st.Shard, st.Mark.ReplicaID)
+	name := base.ReplicaName(st.Shard, st.IDs.ReplicaID)
 	l := &Log{logs: s, shard: st.Shard}
 	l.ring.cache = &s.cache
 	if st.Damage != "" { // its log is lost: return an empty log, which must not be written to

@@ -1,4 +1,4 @@
-// Package replicas reads the stored state of replicas (marks, descriptors, applied and Raft state, sessions) and checks that the
+// Package replicas reads the stored state of replicas (id records, descriptors, applied and Raft state, sessions) and checks that the
 // records are consistent. It never writes, and never reads a Raft log or a row.
 package replicas
 
@@ -14,14 +14,14 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Mark reads the replica mark of a shard. ok is false if the shard never had a replica on this store.
-func Mark(db *pebble.DB, shard base.ShardID) (m layout.ReplicaMark, ok bool, err error) {
-	v, ok, err := layout.GetRecord(db, layout.ShardKey(layout.SpanMark, shard))
+// ReplicaIDs reads the id record of a shard. ok is false if the shard never had a replica on this store.
+func ReplicaIDs(db *pebble.DB, shard base.ShardID) (m layout.IDRecord, ok bool, err error) {
+	v, ok, err := layout.GetRecord(db, layout.ShardKey(layout.SpanIDRecord, shard))
 	if err == nil && ok {
-		m, err = layout.DecodeMark(v)
+		m, err = layout.DecodeIDRecord(v)
 	}
 	if err != nil {
-		return layout.ReplicaMark{}, false, fmt.Errorf("load mark of %s: %w", shard, err)
+		return layout.IDRecord{}, false, fmt.Errorf("load mark of %s: %w", shard, err)
 	}
 	return m, ok, nil
 }
@@ -31,14 +31,14 @@ func State(db *pebble.DB, shard base.ShardID) (st layout.ReplicaState, ok bool, 
 	fail := func(err error) (layout.ReplicaState, bool, error) {
 		return layout.ReplicaState{}, false, fmt.Errorf("load replica of %s: %w", shard, err)
 	}
-	mark, ok, err := Mark(db, shard)
+	ids, ok, err := ReplicaIDs(db, shard)
 	if err != nil {
 		return fail(err)
 	}
-	if !ok || mark.ReplicaID == 0 {
+	if !ok || ids.ReplicaID == 0 {
 		return layout.ReplicaState{}, false, nil
 	}
-	st = layout.ReplicaState{Shard: shard, Mark: mark}
+	st = layout.ReplicaState{Shard: shard, IDs: ids}
 	desc, haveDesc, err := layout.GetRecord(db, layout.ShardKey(layout.SpanDesc, shard))
 	if err == nil && haveDesc {
 		st.Desc, err = layout.DecodeDescriptor(shard, desc)
@@ -102,8 +102,8 @@ func Load(db *pebble.DB) ([]layout.ReplicaState, error) {
 	var states []layout.ReplicaState
 	at := make(map[base.ShardID]int)
 	dead := make(map[base.ShardID]bool)
-	err := ScanSpan(db, layout.SpanMark, func(shard base.ShardID, v []byte) error {
-		m, err := layout.DecodeMark(v)
+	err := ScanSpan(db, layout.SpanIDRecord, func(shard base.ShardID, v []byte) error {
+		m, err := layout.DecodeIDRecord(v)
 		switch {
 		case err != nil:
 			return err
@@ -112,7 +112,7 @@ func Load(db *pebble.DB) ([]layout.ReplicaState, error) {
 			return nil
 		}
 		at[shard] = len(states)
-		states = append(states, layout.ReplicaState{Shard: shard, Mark: m})
+		states = append(states, layout.ReplicaState{Shard: shard, IDs: m})
 		return nil
 	})
 	if err != nil {
@@ -155,7 +155,7 @@ func Load(db *pebble.DB) ([]layout.ReplicaState, error) {
 	for i := range states {
 		st := &states[i]
 		if err := loadRaftState(db, st, applied[st.Shard]); err != nil {
-			return nil, fmt.Errorf("replica %s: %w", base.ReplicaName(st.Shard, st.Mark.ReplicaID), err)
+			return nil, fmt.Errorf("replica %s: %w", base.ReplicaName(st.Shard, st.IDs.ReplicaID), err)
 		}
 	}
 	if err := checkOverlaps(states); err != nil {

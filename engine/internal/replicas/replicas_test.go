@@ -18,15 +18,15 @@ func TestLoadReturnsLiveReplicasAndRefusesRecordsWithoutAMark(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for shard, m := range map[base.ShardID]layout.ReplicaMark{7: {ReplicaID: 1, NextReplicaID: 2}, 8: {NextReplicaID: 5}} {
-		value := make([]byte, layout.MarkLen)
-		layout.PutMark(value, m)
-		set(layout.ShardKey(layout.SpanMark, shard), value)
+	for shard, m := range map[base.ShardID]layout.IDRecord{7: {ReplicaID: 1, NextReplicaID: 2}, 8: {NextReplicaID: 5}} {
+		value := make([]byte, layout.IDRecordLen)
+		layout.PutIDRecord(value, m)
+		set(layout.ShardKey(layout.SpanIDRecord, shard), value)
 	}
 	if all, err := Load(db); err != nil || len(all) != 1 || all[0].Shard != 7 || all[0].Desc != nil {
 		t.Errorf("loaded %+v, %v", all, err)
 	}
-	if m, ok, err := Mark(db, 8); err != nil || !ok || m.NextReplicaID != 5 {
+	if m, ok, err := ReplicaIDs(db, 8); err != nil || !ok || m.NextReplicaID != 5 {
 		t.Errorf("the mark of a removed replica: %+v, %t, %v", m, ok, err)
 	}
 	set(layout.ShardKey(layout.SpanApplied, 9), nil)

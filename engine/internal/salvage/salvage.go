@@ -50,8 +50,8 @@ type Config struct {
 // salvager is the state of one call of Run.
 type salvager struct {
 	Config
-	shards  []base.ShardID        // the shards that have a ReplicaMark, ascending
-	live    map[base.ShardID]bool // whether the mark names a replica
+	shards  []base.ShardID        // the shards that have an IDRecord, ascending
+	live    map[base.ShardID]bool // whether the id record names a replica
 	checked map[string]error      // results of checkFile
 }
 
@@ -131,8 +131,8 @@ type gap struct {
 
 // local salvages the local space, and returns how many replicas have lost records.
 func (s *salvager) local() (lost int, err error) {
-	err = replicas.ScanSpan(s.DB, layout.SpanMark, func(shard base.ShardID, v []byte) error {
-		m, err := layout.DecodeMark(v)
+	err = replicas.ScanSpan(s.DB, layout.SpanIDRecord, func(shard base.ShardID, v []byte) error {
+		m, err := layout.DecodeIDRecord(v)
 		s.shards = append(s.shards, shard)
 		s.live[shard] = m.ReplicaID != 0
 		return err
@@ -142,7 +142,7 @@ func (s *salvager) local() (lost int, err error) {
 	}
 	var gaps []gap
 	for _, span := range [...]byte{
-		layout.SpanApplied, layout.SpanSession, layout.SpanDesc, layout.SpanExpiry, layout.SpanRequest, layout.SpanMark, layout.SpanRaft,
+		layout.SpanApplied, layout.SpanSession, layout.SpanDesc, layout.SpanExpiry, layout.SpanRequest, layout.SpanIDRecord, layout.SpanRaft,
 		layout.SpanStore,
 	} {
 		gaps = append(gaps, s.findGaps(span)...)
@@ -159,7 +159,7 @@ func (s *salvager) local() (lost int, err error) {
 	damaged := make(map[base.ShardID]string)
 	for i := range gaps {
 		g := &gaps[i]
-		if g.span == layout.SpanStore || g.span == layout.SpanMark {
+		if g.span == layout.SpanStore || g.span == layout.SpanIDRecord {
 			return 0, fmt.Errorf("cannot read the store's own records: %w", g.err)
 		}
 		if g.span == layout.SpanExpiry {
@@ -236,7 +236,7 @@ func (s *salvager) findGaps(span byte) (gaps []gap) {
 			if _, err := readTo(s.DB, to, hi); err == nil && bytes.Compare(g.after, to) < 0 {
 				g.to = to
 			}
-		} else if span != layout.SpanStore && span != layout.SpanMark && span != layout.SpanExpiry {
+		} else if span != layout.SpanStore && span != layout.SpanIDRecord && span != layout.SpanExpiry {
 			first, _ := g.shards()
 			at, _ := slices.BinarySearch(s.shards, first+1)
 			rest := s.shards[at:]

@@ -34,7 +34,7 @@ import (
 // wait, and a table that crossed the keys of other shards would always overlap it. Within a table, the tombstone and the records
 // have the same sequence number, so the tombstone does not delete the records.
 //
-// The mark and the hard state are left out if they are stored already. An uninitialised replica has written both just before its
+// The id record and the hard state are left out if they are stored already. An uninitialised replica has written both just before its
 // first snapshot, so they are in the memtable, and tables for them would force a flush.
 //
 // An ingestion waits for the syncs of its small tables, and sometimes for a flush. So a small snapshot that replaces little is committed as
@@ -48,16 +48,16 @@ const DefaultBatchBytes = 1 << 20
 // Install says how a staged Raft snapshot becomes the replica.
 type Install struct {
 	Staging *Staging
-	Mark    layout.ReplicaMark // of the new replica
-	Hard    raftpb.HardState   // term and vote; the commit index becomes the snapshot's
-	Subsume []batch.Removal    // older replicas inside its range, removed in the same step (rule I3)
+	IDs     layout.IDRecord  // of the new replica
+	Hard    raftpb.HardState // term and vote; the commit index becomes the snapshot's
+	Subsume []batch.Removal  // older replicas inside its range, removed in the same step (rule I3)
 }
 
 // Install replaces the shard's replica by the staged snapshot, removes the subsumed replicas, and removes the staging.
 func (rc *Receiver) Install(in Install) (layout.ReplicaState, error) {
 	s := in.Staging
 	st := layout.ReplicaState{
-		Shard: s.meta.Shard, Mark: in.Mark, Desc: s.meta.Desc, Applied: s.meta.Applied, Hard: in.Hard,
+		Shard: s.meta.Shard, IDs: in.IDs, Desc: s.meta.Desc, Applied: s.meta.Applied, Hard: in.Hard,
 		Truncated: layout.TruncatedState{Index: s.meta.Applied.Index, Term: s.meta.Applied.Term, Conf: s.meta.Applied.Conf},
 	}
 	// The commit index must not be higher, because the Raft log ends at the snapshot until later entries are written.
@@ -110,12 +110,12 @@ func (rc *Receiver) install(in *Install, st *layout.ReplicaState) error {
 func (in *Install) check() error {
 	s := in.Staging
 	switch {
-	case in.Mark.ReplicaID != s.meta.To:
-		return fmt.Errorf("the replica mark names another replica, %d", in.Mark.ReplicaID)
+	case in.IDs.ReplicaID != s.meta.To:
+		return fmt.Errorf("the replica mark names another replica, %d", in.IDs.ReplicaID)
 	case in.Hard.Term < s.meta.Applied.Term:
 		return fmt.Errorf("the hard state has term %d, which is below the snapshot's term %d", in.Hard.Term, s.meta.Applied.Term)
 	}
-	if err := layout.CheckMark(in.Mark); err != nil {
+	if err := layout.CheckIDRecord(in.IDs); err != nil {
 		return err
 	}
 	for i, r := range in.Subsume {
@@ -225,15 +225,15 @@ func (t smallTable) write(w *sstable.Writer) (err error) {
 }
 
 // smallTables returns a table for each span of the local space, for the shard and for each subsumed shard, and a table for each
-// range of stale data. It leaves out the mark and the hard state if old has the same.
+// range of stale data. It leaves out the id record and the hard state if old has the same.
 func (in *Install) smallTables(st, old *layout.ReplicaState, stale wire.Spans) []smallTable {
 	record := func(span byte, shard base.ShardID, value []byte) smallTable {
 		return smallTable{records: []layout.KV{{Key: layout.ShardKey(span, shard), Value: value}}}
 	}
-	mark := func(shard base.ShardID, m layout.ReplicaMark) smallTable {
-		value := make([]byte, layout.MarkLen)
-		layout.PutMark(value, m)
-		return record(layout.SpanMark, shard, value)
+	ids := func(shard base.ShardID, m layout.IDRecord) smallTable {
+		value := make([]byte, layout.IDRecordLen)
+		layout.PutIDRecord(value, m)
+		return record(layout.SpanIDRecord, shard, value)
 	}
 	deletion := func(lo, hi []byte) smallTable { return smallTable{lo: lo, hi: hi} }
 
@@ -255,12 +255,12 @@ func (in *Install) smallTables(st, old *layout.ReplicaState, stale wire.Spans) [
 		record(layout.SpanApplied, st.Shard, applied), deletion(sessions.rest, sessions.End),
 		record(layout.SpanDesc, st.Shard, st.Desc.Append(nil)), raft,
 	}
-	if st.Mark != old.Mark {
-		tables = append(tables, mark(st.Shard, st.Mark))
+	if st.IDs != old.IDs {
+		tables = append(tables, ids(st.Shard, st.IDs))
 	}
 	for _, r := range in.Subsume { // the same changes as Batch.RemoveReplica makes
 		tables = append(tables, record(layout.SpanApplied, r.Shard, nil), deletion(layout.ShardSpan(layout.SpanSession, r.Shard)),
-			record(layout.SpanDesc, r.Shard, nil), mark(r.Shard, r.Mark), deletion(layout.ShardSpan(layout.SpanRaft, r.Shard)))
+			record(layout.SpanDesc, r.Shard, nil), ids(r.Shard, r.IDs), deletion(layout.ShardSpan(layout.SpanRaft, r.Shard)))
 	}
 	for _, span := range stale {
 		tables = append(tables, deletion(span.Start, span.End))
@@ -307,7 +307,7 @@ func (rc *Receiver) commit(in *Install, st *layout.ReplicaState, stale wire.Span
 	w.ClearLocal(st.Shard)
 	for _, r := range in.Subsume {
 		w.ClearLocal(r.Shard)
-		b.SetMark(r.Shard, r.Mark)
+		b.SetIDRecord(r.Shard, r.IDs)
 	}
 	for _, span := range append(wire.Spans{{Start: st.Desc.Start, End: st.Desc.End}}, stale...) {
 		w.DeleteRange(span.Start, span.End)

@@ -164,7 +164,7 @@ func (t *Store) Stage(set TableSet, size uint64, fill func(add RowFunc) error) e
 func noRoom(err error) error {
 	if s, ok := errors.AsType[*freespace.Shortage](err); ok {
 		return fmt.Errorf("%w: %d MiB are free, transfers in progress need %d MiB, and %d MiB must stay free (disk-low)",
-			ErrNoRoom, s.Free>>20, (s.Need+s.Others)>>20, s.Floor>>20)
+			ErrNoRoom, s.Free>>20, (s.Need+s.Others)>>20, s.MinFree>>20)
 	}
 	if storeerr.IsNoSpace(err) {
 		return fmt.Errorf("%w: %w", ErrNoRoom, err)

@@ -26,7 +26,7 @@ import (
 // A checkpoint frees the oldest segments (rule D2). It has five stages:
 //
 //   - Spill: the Raft entries that are still live in those segments are written to Pebble's memtable, without logging.
-//   - Mark: while no commit is in progress, the late records enter the memtable (rule D7), and then the end of the log and
+//   - Begin: while no commit is in progress, the late records enter the memtable (rule D7), and then the end of the log and
 //     Pebble's sequence number are noted.
 //   - Flush: Pebble flushes that sequence number to tables, usually because the memtable is full.
 //   - Record: the CHECKPOINT file is overwritten and synced.
@@ -54,8 +54,8 @@ type Checkpoints struct {
 
 	mu struct { // held over a checkpoint
 		sync.Mutex
-		marks  []checkpointMark // that wait for a flush, oldest first
-		newest checkpointMark   // also if it is recorded
+		pending []pendingCheckpoint // that wait for a flush, oldest first
+		newest  pendingCheckpoint   // also if it is recorded
 
 		spilled   Pos    // all entries before it have left the index
 		redoEpoch uint64 // no start replays what was written to the memtables before this flush epoch
@@ -77,8 +77,8 @@ type Sizes interface {
 	WantsFlush(*pebble.Metrics) bool
 }
 
-// checkpointMark is a checkpoint that holds once Pebble has flushed seq.
-type checkpointMark struct {
+// pendingCheckpoint is a checkpoint that holds once Pebble has flushed seq.
+type pendingCheckpoint struct {
 	entries, redo Pos
 	seq           uint64
 	epoch         uint64 // of the memtable that begins exactly at redo; 0 if none does
@@ -158,12 +158,12 @@ func (c *Checkpoints) noteFlushed(seq uint64) {
 // position in CHECKPOINT, so that a start detects a shorter log. Replaying too little over newer tables would be inconsistent.
 func (c *Checkpoints) BeforeTable() {
 	if pos := Pos(c.flushEnd.Load()); pos != 0 {
-		c.record(checkpointMark{}, pos)
+		c.record(pendingCheckpoint{}, pos)
 	}
 }
 
-// record makes the log durable up to pos, and writes that and the mark to CHECKPOINT, unless it has them.
-func (c *Checkpoints) record(m checkpointMark, pos Pos) {
+// record makes the log durable up to pos, and writes that and the pending checkpoint to CHECKPOINT, unless it has them.
+func (c *Checkpoints) record(m pendingCheckpoint, pos Pos) {
 	c.wal.syncTo(pos)
 	c.file.Lock()
 	defer c.file.Unlock()
@@ -248,7 +248,7 @@ func (c *Checkpoints) run() {
 		if aged = nil; limits.kept > keptSegments {
 			aged = time.After(keptTime)
 		}
-		// Only the last mark before a flush counts, and each mark inserts the late records.
+		// Only the last pending checkpoint before a flush counts, and each one inserts the late records.
 		early := m.WAL.Size < uint64(c.cfg.MemTableBytes/3) && c.late.Bytes() > 0
 		if err := c.poll(&forced, limits, early, flush); err != nil {
 			c.cfg.State.Fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
@@ -268,8 +268,8 @@ func (c *Checkpoints) mayForce(forced *forcedFlush) bool {
 	return forced.done == nil && !c.FlushesAreBehind() && !c.cfg.State.IsClosing()
 }
 
-// poll adds a mark, which leaves behind the segments that have grown old, and records the marks that have been flushed. It adds no
-// mark if it is too early for one. It forces a flush if the log is too long, or if the caller asks for one.
+// poll adds a pending checkpoint, which leaves behind the segments that have grown old, and records those that have been flushed. It adds no
+// checkpoint if it is too early for one. It forces a flush if the log is too long, or if the caller asks for one.
 func (c *Checkpoints) poll(forced *forcedFlush, limits length, early, flush bool) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -280,17 +280,17 @@ func (c *Checkpoints) poll(forced *forcedFlush, limits length, early, flush bool
 	behind := c.FlushesAreBehind() // the end of a flush brings another poll
 	entries := max(posOf(current-min(current, limits.kept), 0), from, c.mu.newest.entries)
 	if !behind && !early && (entries > c.mu.newest.entries || c.wal.End() > c.mu.newest.redo) {
-		if err := c.markLocked(entries); err != nil {
+		if err := c.addLocked(entries); err != nil {
 			return err
 		}
 	}
 	done := 0
-	for done < len(c.mu.marks) && c.mu.marks[done].seq <= c.flushedSeq.Load() {
-		from = c.mu.marks[done].entries
+	for done < len(c.mu.pending) && c.mu.pending[done].seq <= c.flushedSeq.Load() {
+		from = c.mu.pending[done].entries
 		done++
 	}
 	if (flush || current-from.Segment() >= limits.forced) && !behind && c.mayForce(forced) {
-		if forced.done, err = c.markAndFlushLocked(entries); err != nil {
+		if forced.done, err = c.addAndFlushLocked(entries); err != nil {
 			return err
 		}
 		forced.seq = c.mu.newest.seq
@@ -355,10 +355,10 @@ func (c *Checkpoints) emptyLog() error {
 	if err := c.spill(end, pace); err != nil {
 		return err
 	}
-	if err := pace(); err != nil { // the mark writes the late records
+	if err := pace(); err != nil { // the pending checkpoint writes the late records
 		return err
 	}
-	if err := c.markLocked(end); err != nil {
+	if err := c.addLocked(end); err != nil {
 		return err
 	}
 	if err := pace(); err != nil {
@@ -367,7 +367,7 @@ func (c *Checkpoints) emptyLog() error {
 	if err := c.flushes.flushUntil(c.db.AsyncFlush, nil); err != nil {
 		return err
 	}
-	return c.settleLocked(len(c.mu.marks))
+	return c.settleLocked(len(c.mu.pending))
 }
 
 // FlushAll flushes all commits and Raft entries to Pebble's tables, and ensures that no start replays them.
@@ -380,11 +380,11 @@ func (c *Checkpoints) FlushAll() error {
 
 // flushLocked records a checkpoint at the end of the log. It spills the entries before a frame.
 func (c *Checkpoints) flushLocked(entries Pos) error {
-	begin := func() (<-chan struct{}, error) { return c.markAndFlushLocked(entries) }
+	begin := func() (<-chan struct{}, error) { return c.addAndFlushLocked(entries) }
 	if err := c.flushes.flushUntil(begin, c.cfg.State.Closing()); err != nil {
 		return err
 	}
-	return c.settleLocked(len(c.mu.marks))
+	return c.settleLocked(len(c.mu.pending))
 }
 
 // SpillAll moves all raft entries into Pebble.
@@ -395,14 +395,14 @@ func (c *Checkpoints) SpillAll() error {
 	return c.spill(Pos(c.wal.synced.Load()), c.cfg.State.Failure)
 }
 
-// markLocked spills the entries before a frame and adds a mark.
-func (c *Checkpoints) markLocked(entries Pos) error {
-	return c.markThenLocked(entries, func(*checkpointMark) error { return nil })
+// addLocked spills the entries before a frame and adds a pending checkpoint.
+func (c *Checkpoints) addLocked(entries Pos) error {
+	return c.addThenLocked(entries, func(*pendingCheckpoint) error { return nil })
 }
 
-// markAndFlushLocked is markLocked, and begins a flush of exactly the commits before the mark.
-func (c *Checkpoints) markAndFlushLocked(entries Pos) (flushed <-chan struct{}, err error) {
-	err = c.markThenLocked(entries, func(m *checkpointMark) (err error) {
+// addAndFlushLocked is addLocked, and begins a flush of exactly the commits before the pending checkpoint.
+func (c *Checkpoints) addAndFlushLocked(entries Pos) (flushed <-chan struct{}, err error) {
+	err = c.addThenLocked(entries, func(m *pendingCheckpoint) (err error) {
 		flushed, err = c.db.AsyncFlush()
 		m.epoch = c.flushes.current.Load()
 		return err
@@ -410,8 +410,8 @@ func (c *Checkpoints) markAndFlushLocked(entries Pos) (flushed <-chan struct{}, 
 	return flushed, err
 }
 
-// markThenLocked is markLocked, and calls then before commits resume.
-func (c *Checkpoints) markThenLocked(entries Pos, then func(*checkpointMark) error) error {
+// addThenLocked is addLocked, and calls then before commits resume.
+func (c *Checkpoints) addThenLocked(entries Pos, then func(*pendingCheckpoint) error) error {
 	c.file.Lock()
 	entries = max(entries, c.mu.spilled, c.file.entries)
 	c.file.Unlock()
@@ -439,24 +439,24 @@ func (c *Checkpoints) markThenLocked(entries Pos, then func(*checkpointMark) err
 	if err := errors.Join(b.LogData(nil, nil), c.db.Apply(b, pebble.NoSync)); err != nil {
 		return err
 	}
-	m := checkpointMark{entries: entries, redo: c.wal.End(), seq: uint64(b.SeqNum()) - 1}
+	m := pendingCheckpoint{entries: entries, redo: c.wal.End(), seq: uint64(b.SeqNum()) - 1}
 	if err := then(&m); err != nil {
 		return err
 	}
-	c.mu.newest, c.mu.marks = m, append(c.mu.marks, m)
+	c.mu.newest, c.mu.pending = m, append(c.mu.pending, m)
 	return nil
 }
 
-// settleLocked records the last of the first n marks, which are flushed.
+// settleLocked records the last of the first n pending checkpoints, which are flushed.
 func (c *Checkpoints) settleLocked(n int) error {
 	if n == 0 {
 		return nil
 	}
-	m, epoch := c.mu.marks[n-1], c.mu.redoEpoch
-	for _, earlier := range c.mu.marks[:n] {
+	m, epoch := c.mu.pending[n-1], c.mu.redoEpoch
+	for _, earlier := range c.mu.pending[:n] {
 		epoch = max(epoch, earlier.epoch)
 	}
-	c.mu.marks = slices.Delete(c.mu.marks, 0, n)
+	c.mu.pending = slices.Delete(c.mu.pending, 0, n)
 	if c.record(m, m.redo); c.cfg.State.Stopped() {
 		return c.cfg.State.StopErr()
 	}
@@ -577,7 +577,7 @@ func readSpilled(files Files, all []spilled, readFirst, store func([]spilled) er
 // from a torn write.
 func (c *Checkpoints) Close() error {
 	if !c.cfg.State.Stopped() {
-		c.record(checkpointMark{}, c.wal.End())
+		c.record(pendingCheckpoint{}, c.wal.End())
 		c.recordClosed()
 	}
 	c.witness.RecordLogs(c.wal)

@@ -244,7 +244,7 @@ func (x *Index) build(ctx context.Context, from Source, p part, rev, grain int64
 	}
 	found.insert(last)
 	h, err := from.Head(ctx)
-	if err != nil || h.Floor() > rev { // the scan may have missed keys
+	if err != nil || h.Oldest() > rev { // the scan may have missed keys
 		return count, err
 	}
 	if err := x.advance(ctx, from, rev); err != nil {

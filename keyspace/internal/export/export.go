@@ -225,7 +225,7 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 	if err != nil {
 		return err
 	}
-	if h.Floor() > rev || h.Purged.Compare(rows.Position{Rev: from}) > 0 {
+	if h.Oldest() > rev || h.Purged.Compare(rows.Position{Rev: from}) > 0 {
 		return errOvertaken
 	}
 	return readErr

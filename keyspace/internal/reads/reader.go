@@ -89,7 +89,7 @@ func read[T any](ctx context.Context, k *Reader, key []byte, memory *budget.Rese
 		}
 		if missing && h.Compacted == v.head.Compacted {
 			return result, rows.ErrVersionMissing
-		} else if !missing && h.Floor() <= v.oldest {
+		} else if !missing && h.Oldest() <= v.oldest {
 			break
 		}
 		memory.Release()

@@ -113,7 +113,7 @@ func (g *group) evaluate(ctx context.Context, requests []*Request) (served, rest
 			r.Finish(nil, etcdpb.ErrDeadlineExceeded)
 			continue
 		}
-		before, reserved := g.mark(), r.Memory.Size()
+		before, reserved := g.savepoint(), r.Memory.Size()
 		r.divisible = false // in case it does not get as far as admit
 		r.Response, r.Err = g.serve(ctx, r)
 		if r.Err == nil {
@@ -363,8 +363,8 @@ func (g *group) sizeOf(c *rows.Change) int {
 	return changeOverhead + 5*len(g.s.keys.Rows.Prefix) + 6*len(c.Key) + len(c.Value)
 }
 
-// mark is the state of a group between two requests.
-type mark struct {
+// savepoint is the state of a group between two requests.
+type savepoint struct {
 	head    rows.Head
 	changes int
 	leases  int
@@ -372,10 +372,12 @@ type mark struct {
 	users   *users.Table
 }
 
-func (g *group) mark() mark { return mark{g.head, len(g.changes), len(g.leases), g.bytes, g.users} }
+func (g *group) savepoint() savepoint {
+	return savepoint{g.head, len(g.changes), len(g.leases), g.bytes, g.users}
+}
 
 // rollBack undoes the request that is being evaluated.
-func (g *group) rollBack(to mark) {
+func (g *group) rollBack(to savepoint) {
 	for _, c := range g.changes[to.changes:] {
 		key := string(c.Key)
 		if g.byKey[key] = g.byKey[key][:len(g.byKey[key])-1]; len(g.byKey[key]) == 0 {

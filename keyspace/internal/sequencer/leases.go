@@ -266,7 +266,7 @@ func (s *sequencer) expiryFailed(err error) {
 func (s *sequencer) submitRenewal(r *Request) {
 	id := r.Message.(*etcdpb.LeaseKeepAliveRequest).ID
 	switch {
-	case s.holdUntilLoaded(r), s.permitLater(r, id), s.renewAtOnce(r, id):
+	case s.deferUntilLoaded(r), s.permitLater(r, id), s.renewAtOnce(r, id):
 	case r.Kind == pb.SequencerCall_KIND_RENEW_AT_ONCE:
 		r.Finish(&etcdpb.LeaseKeepAliveResponse{Header: s.host.Header(0, 0), ID: id, TTL: TTLNeedsQueue}, nil)
 	default:
@@ -274,9 +274,9 @@ func (s *sequencer) submitRenewal(r *Request) {
 	}
 }
 
-// holdUntilLoaded takes a renewal that arrives before the leases are loaded. In the queue, it would wait behind all the writes that
+// deferUntilLoaded takes a renewal that arrives before the leases are loaded. In the queue, it would wait behind all the writes that
 // have piled up during the failover.
-func (s *sequencer) holdUntilLoaded(r *Request) (taken bool) {
+func (s *sequencer) deferUntilLoaded(r *Request) (taken bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.loaded || s.mu.ended || len(s.mu.held) >= maxQueue {
@@ -286,7 +286,7 @@ func (s *sequencer) holdUntilLoaded(r *Request) (taken bool) {
 	return true
 }
 
-// releaseHeld serves the renewals that holdUntilLoaded has taken.
+// releaseHeld serves the renewals that deferUntilLoaded has taken.
 func (s *sequencer) releaseHeld() {
 	s.mu.Lock()
 	held := s.mu.held

@@ -45,7 +45,7 @@ func (s *sequencer) confirmRenewals(term uint64) {
 		if len(requests) == 0 {
 			return
 		}
-		release := s.holdLeases(requests, term)
+		release := s.keepLeasesAlive(requests, term)
 		err := s.confirm(s.host.Open, term)
 		release()
 		for _, r := range requests {
@@ -58,17 +58,17 @@ func (s *sequencer) confirmRenewals(term uint64) {
 	}
 }
 
-// holdInterval is how often holdLeases restarts the timers.
-const holdInterval = 250 * time.Millisecond
+// keepAliveInterval is how often keepLeasesAlive restarts the timers.
+const keepAliveInterval = 250 * time.Millisecond
 
-// holdLeases keeps the leases of these renewals, and of those behind them, from ageing until release is called. A stream takes no
+// keepLeasesAlive keeps the leases of these renewals, and of those behind them, from ageing until release is called. A stream takes no
 // further renewal meanwhile, and on slow disks a read of the head can take longer than a TTL.
-func (s *sequencer) holdLeases(requests []*Request, term uint64) (release func()) {
+func (s *sequencer) keepLeasesAlive(requests []*Request, term uint64) (release func()) {
 	ctx, cancel := context.WithCancel(s.host.Open)
 	u, ended := &s.leases.unconfirmed, make(chan struct{})
-	timer := time.AfterFunc(holdInterval, func() {
+	timer := time.AfterFunc(keepAliveInterval, func() {
 		defer close(ended)
-		for more := true; more; more = ctxutil.Sleep(ctx, holdInterval) {
+		for more := true; more; more = ctxutil.Sleep(ctx, keepAliveInterval) {
 			u.mu.Lock()
 			waiting := slices.Concat(requests, u.requests)
 			u.mu.Unlock()

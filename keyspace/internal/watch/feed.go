@@ -26,8 +26,8 @@ import (
 )
 
 const (
-	// followHold is how long the sequencer holds a request for new changes before it replies that there are none.
-	followHold = 2 * time.Second
+	// followWait is how long the sequencer holds a request for new changes before it replies that there are none.
+	followWait = 2 * time.Second
 	// followRetry is the pause after a failed request for new changes.
 	followRetry = 50 * time.Millisecond
 	// silenceLimit is how long a node may fail to read the head before it ends its watch streams. It outlasts an election, and
@@ -248,7 +248,7 @@ func (f *Feed) Await(after int64) *pb.FollowResponse {
 	advanced, behind := f.advanced, f.revision <= after
 	f.mu.Unlock()
 	if behind {
-		ctxutil.SleepOrWake(f.cfg.Open, followHold, advanced)
+		ctxutil.SleepOrWake(f.cfg.Open, followWait, advanced)
 	}
 	changes, revision, _ := f.recentFrom(after + 1)
 	changes, revision = firstRevisions(changes, revision, everyChange)
@@ -349,7 +349,7 @@ func (f *Feed) keepFollowing() bool {
 
 // askSequencer waits for new changes, and publishes them. If this node leads, it only waits, because the sequencer publishes.
 func (f *Feed) askSequencer() (advanced bool, err error) {
-	ctx, cancel := context.WithTimeout(f.cfg.Open, followHold+time.Second)
+	ctx, cancel := context.WithTimeout(f.cfg.Open, followWait+time.Second)
 	defer cancel()
 	to := f.cfg.Sequencer.Leader(ctx)
 	f.mu.Lock()
@@ -357,7 +357,7 @@ func (f *Feed) askSequencer() (advanced bool, err error) {
 	f.follow.node, f.follow.cancel = to, cancel
 	f.mu.Unlock()
 	if to == f.cfg.Node {
-		ctxutil.Sleep(ctx, followHold)
+		ctxutil.Sleep(ctx, followWait)
 		return false, nil
 	}
 	resp, err := f.cfg.Sequencer.Follow(ctx, to, after)

@@ -240,7 +240,7 @@ func withoutSecrets(err error, headers []string) string {
 	for _, value := range headers {
 		for word := range strings.FieldsSeq(value) {
 			if len(word) >= shortestSecret {
-				text = strings.ReplaceAll(text, word, redact.Mark)
+				text = strings.ReplaceAll(text, word, redact.Placeholder)
 			}
 		}
 	}

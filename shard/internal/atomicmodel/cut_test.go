@@ -59,7 +59,7 @@ func (l *leader) holdReserved(id int) response {
 func (l *leader) releaseReserved(r *request) {
 	w, res := l.w, l.reserved[r.hold]
 	if res == nil || !res.held {
-		l.endHold(r.hold)
+		l.endReservation(r.hold)
 		delete(l.reserved, r.hold)
 		r.reply(responseOf(refused))
 		return
@@ -68,7 +68,7 @@ func (l *leader) releaseReserved(r *request) {
 	if slices.Contains(l.holds.ids, r.hold) {
 		w.oracle.releasedInTime(l, res.described)
 	}
-	l.endHold(r.hold)
+	l.endReservation(r.hold)
 	w.after(w.upTo(10), func() {
 		delete(l.reserved, r.hold)
 		if grown && w.has(c3Grown) || !l.hasLease() && w.has(c3Term) {

@@ -47,7 +47,7 @@ func (l *leader) hold(id int) response {
 	return response{result: result{status: ok}, view: l.state(), from: l}
 }
 
-func (l *leader) endHold(id int) {
+func (l *leader) endReservation(id int) {
 	if l.w.has(t16Hold) {
 		l.spoilIntents(nil)
 	}

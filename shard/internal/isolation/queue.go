@@ -56,7 +56,7 @@ type queued struct {
 	since     time.Duration
 	attempt   wire.TxnID    // of a Prepare
 	owner     uint64        // of a claim, or of a Prepare that its coordinator may withdraw
-	hold      time.Duration // of a claim
+	duration  time.Duration // of a claim
 	until     time.Duration // when a granted claim ends
 	passAt    time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
 	follows   uint64        // the number of the last plain write when the request arrived, and later when it went to the inbox
@@ -278,7 +278,7 @@ func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Respons
 	applied := s.replica.Applied().Timestamp
 	if op.Code == wire.OpClaim {
 		// A copy, since the claim outlives its request.
-		e.keys, e.owner, e.hold = wire.FootprintFrom(bytes.Clone(op.Steps()), applied), op.Arg, op.ClaimTime()
+		e.keys, e.owner, e.duration = wire.FootprintFrom(bytes.Clone(op.Steps()), applied), op.Arg, op.ClaimTime()
 	} else if op.Code == wire.OpPrepare {
 		p, _ := wire.DecodeParticipant(op.Value) // validated
 		e.keys, e.attempt, e.owner = wire.FootprintFrom(p.Steps, applied), p.ID, op.Arg
@@ -503,7 +503,7 @@ func (e *queued) Complete(req uint64, resp wire.Response) {
 	}
 	if e.code == wire.OpClaim && resp.Code == wire.OK {
 		q.mu.Lock()
-		e.until = q.shard.replica.Store().Clock.Boot() + e.hold
+		e.until = q.shard.replica.Store().Clock.Boot() + e.duration
 		q.mu.Unlock()
 	} else {
 		q.leave(e)

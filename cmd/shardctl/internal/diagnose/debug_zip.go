@@ -276,7 +276,7 @@ func hidePrefixes(v any) {
 	case map[string]any:
 		for name, e := range v {
 			if name == "prefix" || name == "delimiter" {
-				v[name] = redact.Mark
+				v[name] = redact.Placeholder
 			}
 			hidePrefixes(e)
 		}

@@ -98,7 +98,7 @@ func (w *world) leader(self base.StoreID, term uint64) *Recorder {
 	return NewRecorder(RecorderConfig{
 		Log: w.log, Self: self, Leads: func() (uint64, bool) { return term, true }, Interval: time.Second,
 		Reports: stores.NewReports(w), Nodes: func(context.Context) ([]placement.Node, error) { return w.nodes, nil },
-		Marks: &jobs.Marks{}, Policy: func() (placement.Part, uint64) { return 0, 0 }, AccessVersion: func() uint64 { return 0 },
+		Drains: &jobs.DrainCache{}, Policy: func() (placement.Part, uint64) { return 0, 0 }, AccessVersion: func() uint64 { return 0 },
 	})
 }
 

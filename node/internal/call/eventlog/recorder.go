@@ -57,7 +57,7 @@ type RecorderConfig struct {
 	Reports       *stores.Reports
 	Nodes         func(context.Context) ([]placement.Node, error)
 	Retired       func() []base.StoreID
-	Marks         *jobs.Marks
+	Drains        *jobs.DrainCache
 	Policy        func() (paused placement.Part, rules uint64)
 	AccessVersion func() uint64
 	Documents     func() Documents
@@ -112,7 +112,7 @@ func (r *Recorder) record(ctx context.Context) error {
 	}
 	recorded, err := log.update(ctx, func(ctx context.Context, old *state) (_ *state, _ []*pb.ClusterEvent, err error) {
 		// Versions and revisions only rise, so a stale one is harmless. These can change back, so they are read after the head.
-		if seen.marks, err = jobs.ReadMarks(ctx, log.Dir); err != nil {
+		if seen.drains, err = jobs.ReadDrains(ctx, log.Dir); err != nil {
 			return nil, nil, err
 		}
 		balance, err := log.Dir.Balance(ctx)
@@ -136,7 +136,7 @@ type observation struct {
 	state   // without Nodes
 	records []placement.Node
 	retired []base.StoreID
-	marks   jobs.NodeMarks
+	drains  jobs.NodeDrains
 	reports map[base.StoreID]stores.State
 	silent  map[base.StoreID]bool // the nodes that have sent no report for placement.AliveFor
 
@@ -159,7 +159,7 @@ func (r *Recorder) observe(ctx context.Context, term uint64) (_ *observation, er
 	if r.cfg.Retired != nil {
 		o.retired = r.cfg.Retired()
 	}
-	if o.marks, err = r.cfg.Marks.All(ctx, log.Dir, log.Clock.Boot()); err != nil {
+	if o.drains, err = r.cfg.Drains.All(ctx, log.Dir, log.Clock.Boot()); err != nil {
 		return nil, err
 	}
 	o.reports = r.cfg.Reports.Stores()
@@ -254,7 +254,7 @@ func (o *observation) firstState() *state {
 	s.Nodes = make(map[base.StoreID]nodeState, len(o.records))
 	for _, n := range o.records {
 		first := stateOf(n)
-		first.Commission, first.Drain = o.marks.Commissions[n.ID], o.marks.Modes[n.ID]
+		first.Commission, first.Drain = o.drains.Commissions[n.ID], o.drains.Modes[n.ID]
 		s.Nodes[n.ID] = first
 	}
 	return &s
@@ -269,7 +269,7 @@ func stateOf(n placement.Node) nodeState {
 func (o *observation) compareNode(id base.StoreID, was nodeState, events *eventList) nodeState {
 	now := was
 	now.Retired = false
-	now.Commission, now.Drain = o.marks.Commissions[id], o.marks.Modes[id]
+	now.Commission, now.Drain = o.drains.Commissions[id], o.drains.Modes[id]
 	if report := o.reports[id]; report.Alive && (was.Down || report.Node.Incarnation > was.Incarnation) {
 		now.Down, now.Incarnation, now.Release = false, report.Node.Incarnation, clip(report.Node.Version, maxRelease)
 		what := "restarted"

@@ -169,7 +169,7 @@ func Call[Response proto.Message](ctx context.Context, c *Conn, method string, r
 	if err != nil {
 		return none, err
 	}
-	return c.hold(resp, none).(Response), nil
+	return c.keep(resp, none).(Response), nil
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -179,7 +179,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, req, reply any, _ ...g
 		return err
 	}
 	into := reply.(proto.Message)
-	if m := c.hold(resp, into); m != nil {
+	if m := c.keep(resp, into); m != nil {
 		c.bridge.pass(m, into)
 	}
 	return nil
@@ -194,8 +194,8 @@ func (c *Conn) call(ctx context.Context, name string, req any) (any, error) {
 	return m.unary(m.service, c.Context(ctx), func(into any) error { return b.receive(req, into) }, b.intercept)
 }
 
-// hold takes over a response, and returns its message. It returns nil for a Spooled, which stands for a message of reply's type.
-func (c *Conn) hold(resp any, reply proto.Message) proto.Message {
+// keep takes over a response, and returns its message. It returns nil for a Spooled, which stands for a message of reply's type.
+func (c *Conn) keep(resp any, reply proto.Message) proto.Message {
 	switch resp := resp.(type) {
 	case Spooled:
 		c.release, c.spooled, c.spooledType = resp.Release, resp, reply.ProtoReflect().Type()

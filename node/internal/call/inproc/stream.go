@@ -85,7 +85,7 @@ func (p *clientEnd) RecvMsg(m any) error {
 	case resp := <-p.responses:
 		p.received = true
 		into := m.(proto.Message)
-		if from := p.conn.hold(resp, into); from != nil {
+		if from := p.conn.keep(resp, into); from != nil {
 			share(from, into)
 		}
 		return nil

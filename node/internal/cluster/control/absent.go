@@ -41,13 +41,13 @@ func (ro *Roster) callAbsent(ctx context.Context) {
 	}
 	const timeout = absentInterval * 3 / 4
 	read, cancel := context.WithTimeout(ctx, timeout)
-	marks, err := ro.Jobs.Marks.All(read, ro.Dir, ro.Clock.Boot())
+	drains, err := ro.Jobs.Drains.All(read, ro.Dir, ro.Clock.Boot())
 	cancel()
 	if err != nil {
 		return
 	}
 	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
-		return marks.Commissions[id] == placement.Decommissioned || marks.Commissions[id] == placement.Removed
+		return drains.Commissions[id] == placement.Decommissioned || drains.Commissions[id] == placement.Removed
 	})
 	// The calls have their own timeout, or a slow meta shard would make healthy nodes count as down.
 	ctx, cancel = context.WithTimeout(ctx, timeout)

@@ -155,19 +155,19 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 	if err != nil {
 		return nil, err
 	}
-	marks, err := jobs.ReadMarks(ctx, c.Dir)
+	drains, err := jobs.ReadDrains(ctx, c.Dir)
 	if err != nil {
 		return nil, err
 	}
 	if leads {
-		c.View.setMembers(term, records, marks, c.Reports.clock.Boot())
+		c.View.setMembers(term, records, drains, c.Reports.clock.Boot())
 	}
 	stores := c.Reports.Latest.Stores()
 	out := make(map[base.StoreID]placement.NodeStatus, len(records))
 	for _, r := range records {
 		st, reported := stores[r.ID]
 		out[r.ID] = placement.NodeStatus{
-			ID: r.ID, Heard: reported, Alive: st.Alive, Draining: marks.Mode(r.ID), Level: st.Level, FreeBytes: st.FreeBytes,
+			ID: r.ID, Heard: reported, Alive: st.Alive, Draining: drains.Mode(r.ID), Level: st.Level, FreeBytes: st.FreeBytes,
 			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders, FormerReaders: st.FormerReaders,
 			JustStopped: justStopped(st, reported),
 		}

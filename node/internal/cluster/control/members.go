@@ -65,7 +65,7 @@ func (r *Receiver) listMembers(ctx context.Context) (map[uint64]*pb.Member, erro
 	if err != nil {
 		return nil, err
 	}
-	marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot())
+	drains, err := r.Drains.All(ctx, r.dir, r.clock.Boot())
 	if err != nil {
 		return nil, err
 	}
@@ -77,7 +77,7 @@ func (r *Receiver) listMembers(ctx context.Context) (map[uint64]*pb.Member, erro
 		m.Down = r.IsDown(st, reported)
 		if st.Alive { // a node that is down gets no leadership anyway
 			m.Flaws = uint32(leadrank.Node{ // nodes tell each other whether they are slow
-				Drained: marks.Mode(n.ID) != placement.DrainNone, FailsCheck: st.Unhealthy != "",
+				Drained: drains.Mode(n.ID) != placement.DrainNone, FailsCheck: st.Unhealthy != "",
 				LowDisk: st.Level == engine.SpaceLow.String(), FullDisk: st.Level == engine.SpaceCritical.String(),
 			}.Flaws())
 		}
@@ -89,7 +89,7 @@ func (r *Receiver) listMembers(ctx context.Context) (map[uint64]*pb.Member, erro
 			list[uint64(id)] = &pb.Member{}
 		}
 	}
-	for id, c := range marks.Commissions {
+	for id, c := range drains.Commissions {
 		if c == placement.Removed {
 			issued, err := r.issuedOfRemoved(ctx, id)
 			if err != nil {

@@ -81,15 +81,15 @@ func losesADomain(members []plan.Member, before, after plan.Rule) bool {
 }
 
 // Staying returns the nodes that are meant to hold replicas.
-func (r *Reports) Staying(ctx context.Context, cache *jobs.Marks) (members []plan.Member, err error) {
+func (r *Reports) Staying(ctx context.Context, cache *jobs.DrainCache) (members []plan.Member, err error) {
 	nodes, err := r.Nodes(ctx)
 	if err != nil {
 		return nil, err
 	}
-	marks, err := cache.All(ctx, r.dir, r.clock.Boot())
+	drains, err := cache.All(ctx, r.dir, r.clock.Boot())
 	taken := make(map[string]bool, len(nodes)) // a node and its successor are one machine
 	for _, n := range slices.Backward(nodes) {
-		if marks.Mode(n.ID) != placement.DrainReplicas && marks.Commissions[n.ID] == placement.InCommission && !taken[n.Address] {
+		if drains.Mode(n.ID) != placement.DrainReplicas && drains.Commissions[n.ID] == placement.InCommission && !taken[n.Address] {
 			taken[n.Address] = true
 			members = append(members, plan.Member{ID: n.ID, Labels: n.Labels})
 		}

@@ -80,7 +80,7 @@ func TestTheMetaShardGetsFiveReplicasOnlyWhereThatIsSafer(t *testing.T) {
 
 func TestOnlyAReportShowsWhetherANodeCanTakeAMetaReplica(t *testing.T) {
 	v := &DriverView{Latest: stores.NewReports(clock.System())}
-	v.setMembers(1, []placement.Node{{ID: 1}, {ID: 2}, {ID: 3}}, jobs.NodeMarks{}, time.Second)
+	v.setMembers(1, []placement.Node{{ID: 1}, {ID: 2}, {ID: 3}}, jobs.NodeDrains{}, time.Second)
 	v.planner = plan.NewPlanner(time.Second)
 	for id, disk := range map[base.StoreID]plan.Disk{1: plan.DiskOK, 2: plan.DiskLow} { // no round has seen these reports
 		testutil.Result(v.report(1, &plan.StoreReport{Store: id, Full: true, Disk: disk, At: time.Second}))(t)

@@ -61,7 +61,7 @@ type Receiver struct {
 	View     *DriverView
 	Index    *IndexWriter
 	Policy   *PolicyCache
-	Marks    *jobs.Marks
+	Drains   *jobs.DrainCache
 	Peers    *cluster.Peers
 	Meta     *cluster.Meta
 	Versions versionChecker
@@ -139,8 +139,8 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 		return nil, cluster.DirectoryStatus(err)
 	}
 	resp.WantFull, resp.Leader, resp.Versions = wantFull, uint64(r.Peers.Self.Store), versions
-	if marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot()); err == nil { // otherwise the next response brings this part
-		resp.Draining = marks.Mode(report.Node.ID).String()
+	if drains, err := r.Drains.All(ctx, r.dir, r.clock.Boot()); err == nil { // otherwise the next response brings this part
+		resp.Draining = drains.Mode(report.Node.ID).String()
 	}
 	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
 	resp.DownAfterMs = uint64(r.Policy.downAfter().Milliseconds())
@@ -242,7 +242,7 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 	if err != nil {
 		return err
 	}
-	marks, err := r.Marks.All(ctx, r.dir, r.clock.Boot())
+	drains, err := r.Drains.All(ctx, r.dir, r.clock.Boot())
 	if err != nil {
 		return err
 	}
@@ -252,11 +252,11 @@ func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
 		r.Latest.Silent(id, asked)
 	}
 	r.View.inTerm(term, func(st *driverState) { st.successors = successors })
-	r.View.setMembers(term, records, marks, r.clock.Boot())
+	r.View.setMembers(term, records, drains, r.clock.Boot())
 	return nil
 }
 
-func (c *DriverView) setMembers(term uint64, records []placement.Node, marks jobs.NodeMarks, now time.Duration) {
+func (c *DriverView) setMembers(term uint64, records []placement.Node, drains jobs.NodeDrains, now time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if term < c.term {
@@ -270,8 +270,8 @@ func (c *DriverView) setMembers(term uint64, records []placement.Node, marks job
 	for _, rec := range records {
 		listed[rec.ID] = true
 		c.view.SetMember(plan.Member{
-			ID: rec.ID, Labels: rec.Labels, Commission: plan.Commission(marks.Commissions[rec.ID]),
-			Drain: plan.Drain(marks.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID],
+			ID: rec.ID, Labels: rec.Labels, Commission: plan.Commission(drains.Commissions[rec.ID]),
+			Drain: plan.Drain(drains.Modes[rec.ID]), ReplacedBy: c.successors[rec.ID],
 		}, now)
 	}
 	for _, s := range c.view.Stores() {

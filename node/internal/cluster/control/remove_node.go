@@ -54,7 +54,7 @@ func (ro *Roster) Remove(ctx context.Context, id base.StoreID, dead bool) (shard
 	if err := ro.Dir.SetCommission(ctx, id, placement.Removed); err != nil {
 		return 0, cluster.DirectoryStatus(err)
 	}
-	ro.Jobs.Marks.Forget()
+	ro.Jobs.Drains.Forget()
 	ro.Fences.Learn(fence)
 	ro.spreadFence(ctx, fence, nodes)
 	if err := ro.Dir.Unretire(ctx, id); err != nil { // so that the lists show the removal
@@ -92,7 +92,7 @@ func (ro *Roster) shardsListing(ctx context.Context, id base.StoreID) (out []*ba
 
 // checkEmpty returns an error if a node has replicas, or may still be given some.
 func (ro *Roster) checkEmpty(ctx context.Context, id base.StoreID, listing []*base.Descriptor) error {
-	marks, err := jobs.ReadMarks(ctx, ro.Dir)
+	drains, err := jobs.ReadDrains(ctx, ro.Dir)
 	if err != nil {
 		return cluster.DirectoryStatus(err)
 	}
@@ -102,7 +102,7 @@ func (ro *Roster) checkEmpty(ctx context.Context, id base.StoreID, listing []*ba
 		remedy = fmt.Sprintf("the node is down; if it is gone for good, run `shardctl nodes remove %s --dead`; otherwise start it and %s",
 			id, remedy)
 	}
-	switch c := marks.Commissions[id]; {
+	switch c := drains.Commissions[id]; {
 	case len(listing) > 0:
 		return status.Errorf(codes.FailedPrecondition,
 			"%s has replicas of %s, including %s: %s", id, base.Count(len(listing), "shard"), listing[0].Shard, remedy)

@@ -51,7 +51,7 @@ func (ro *Roster) List(ctx context.Context) ([]*pb.NodeInfo, error) {
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	marks, err := jobs.ReadMarks(ctx, ro.Dir) // not cached: the operator may just have seen a job end
+	drains, err := jobs.ReadDrains(ctx, ro.Dir) // not cached: the operator may just have seen a job end
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
@@ -82,7 +82,7 @@ func (ro *Roster) List(ctx context.Context) ([]*pb.NodeInfo, error) {
 			}
 		}
 		info.Alive = info.Alive || heard[r.ID]
-		info.Draining, info.Commission = marks.Modes[r.ID].String(), marks.Commissions[r.ID].String()
+		info.Draining, info.Commission = drains.Modes[r.ID].String(), drains.Commissions[r.ID].String()
 		out = append(out, info)
 	}
 	ro.View.DescribeNodes(out)

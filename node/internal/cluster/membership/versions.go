@@ -64,7 +64,7 @@ type UpgraderConfig struct {
 	// Only the meta leader uses these.
 	Meta       interface{ Leads() (term uint64, ok bool) }
 	Dir        *placement.Directory
-	Marks      *jobs.Marks
+	Drains     *jobs.DrainCache
 	Reports    nodeReports
 	WakeDriver cluster.Wakeup // has Advance called soon
 
@@ -211,7 +211,7 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (support, error) {
 	if err != nil {
 		return support{}, err
 	}
-	marks, err := u.cfg.Marks.All(ctx, u.cfg.Dir, u.cfg.Clock.Boot())
+	drains, err := u.cfg.Drains.All(ctx, u.cfg.Dir, u.cfg.Clock.Boot())
 	if err != nil {
 		return support{}, err
 	}
@@ -226,7 +226,7 @@ func (u *Upgrader) supportedByAll(ctx context.Context) (support, error) {
 	var silent, older []string
 	for _, n := range nodes {
 		st, reported := stores[n.ID]
-		c := marks.Commissions[n.ID]
+		c := drains.Commissions[n.ID]
 		if c == placement.Removed || c == placement.Decommissioned && u.cfg.Reports.IsDown(st, reported) {
 			continue
 		}

@@ -49,7 +49,7 @@ func TestAnUpgradeThatNeedNotSettleStillWaitsForANewReport(t *testing.T) {
 	supported := clusterversion.Range{Least: clusterversion.Oldest, Greatest: clusterversion.Oldest + 1}
 	u := NewUpgrader(UpgraderConfig{
 		Local: &LocalVersions{Supported: supported}, Settle: -time.Hour, Dir: placement.NewDirectory(oldestMeta{}),
-		Marks: new(jobs.Marks), Reports: reports, Clock: wall,
+		Drains: new(jobs.DrainCache), Reports: reports, Clock: wall,
 	})
 	for _, confirmed := range []bool{false, true} {
 		testutil.Must(t, reports.Add(&stores.Report{Node: placement.Node{ID: 1}, Supported: supported}))

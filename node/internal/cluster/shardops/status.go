@@ -152,12 +152,12 @@ func (s *Server) Replica(ctx context.Context, req *pb.ReplicaRequest) (*pb.Repli
 	id := base.ShardID(req.ShardId)
 	st, ok := s.store.Status(id)
 	if !ok {
-		mark, marked, err := s.engine.Mark(id)
+		ids, marked, err := s.engine.ReplicaIDs(id)
 		if err != nil {
 			return nil, status.Error(codes.Internal, err.Error())
 		}
-		if marked && mark.ReplicaID == 0 {
-			return &pb.ReplicaResponse{MarkNextReplicaId: uint64(mark.NextReplicaID)}, nil
+		if marked && ids.ReplicaID == 0 {
+			return &pb.ReplicaResponse{MarkNextReplicaId: uint64(ids.NextReplicaID)}, nil
 		}
 		return nil, noReplica(s.self, id)
 	}

@@ -207,7 +207,7 @@ func (a *responseBudget) unary(ctx context.Context, req any, info *grpc.UnarySer
 	}
 	h.memory.Force(int64(size))
 	h.scan.Release()
-	hold := budget.HoldUntilRead(a.readerAt(from), h.memory.Release)
+	hold := budget.KeepUntilRead(a.readerAt(from), h.memory.Release)
 	return &rpc.Held{Message: m, Gone: hold.Release, Call: ctx}, nil
 }
 

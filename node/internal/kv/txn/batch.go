@@ -149,7 +149,7 @@ func (b *batch) shortcut(ctx context.Context) *wire.Response {
 func (b *batch) attempts(ctx context.Context) *attempt {
 	b.recoveryTimeout = baseRecoveryTimeout + time.Duration(len(b.op.Value)>>10)*timeoutPerKiB
 	b.uncount = func() {}
-	snapshotPauses := ctxutil.Backoff{First: retryPause, Most: shard.MaxHold / 10}
+	snapshotPauses := ctxutil.Backoff{First: retryPause, Most: shard.MaxPause / 10}
 	a := b.attempt(ctx)
 	for attempts := 1; a.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()); attempts++ {
 		b.release(ctx, a)

@@ -67,7 +67,7 @@ func (b *openBatch) decide(held wire.Spans) (unknown []int) {
 }
 
 // countParticipants sets the counted participants of the shards that are read. held has at least the held shards that have
-// participants, and keys has the keys of all held shards. It runs while the hold lasts. With an error it returns the anchors that could
+// participants, and keys has the keys of all held shards. It runs while the pause lasts. With an error it returns the anchors that could
 // not be sealed.
 func countParticipants(ctx context.Context, held []*heldShard, keys wire.Spans, seal SealFunc) (unsealed []wire.Span, err error) {
 	all, needed := make(map[wire.TxnID]*openBatch), make(map[wire.TxnID]*openBatch)

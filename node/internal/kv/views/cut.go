@@ -80,7 +80,7 @@ func (s *Service) Cut(ctx context.Context, ranges []*pb.ViewRange) (*pb.ViewPlan
 }
 
 func (a *attempt) cutPhases() []phase {
-	return []phase{{"survey", a.surveyCooledDown}, {"drain", a.drain}, {"hold", a.hold}, {"release", a.release}}
+	return []phase{{"survey", a.surveyCooledDown}, {"drain", a.drain}, {"hold", a.pause}, {"release", a.release}}
 }
 
 // settle checks that the shards cover the keys, and works out all that takes time for each shard.
@@ -124,7 +124,7 @@ func (a *attempt) sameReservation(node base.StoreID, reservation uint64) error {
 }
 
 // surveyCooledDown waits for the cool-down that the shards owe now (C4), but not for what others add meanwhile: a view of many shards
-// would never find all of them cooled down. Callers that wait for the same cool-down wake together, and their holds overlap.
+// would never find all of them cooled down. Callers that wait for the same cool-down wake together, and their pauses overlap.
 func (a *attempt) surveyCooledDown(ctx context.Context) error {
 	coolDown, err := a.survey(ctx)
 	if err != nil || coolDown == 0 || a.cooledDown {
@@ -160,7 +160,7 @@ type surveyed struct {
 
 // survey finds the leaders. A view that cannot be had fails here, before it has stopped any write.
 func (a *attempt) survey(ctx context.Context) (coolDown time.Duration, err error) {
-	a.census = newCensus(slices.Clone(a.toHold))
+	a.census = newCensus(slices.Clone(a.toPause))
 	a.reservations = make(map[base.StoreID]uint64)
 	sv := &surveyor{
 		a: a, replies: longjob.NewReplies[surveyed](len(a.nodes) + len(a.s.allNodes())), pending: make(map[base.StoreID]bool),
@@ -186,17 +186,17 @@ func (sv *surveyor) reserveAll(ctx context.Context) {
 	defer cancel()
 	request := func(missing wire.Spans) *pb.SurveyShardsRequest {
 		return &pb.SurveyShardsRequest{
-			Ranges: rangesOf(a.toHold), Principal: a.share, ViewId: a.id, Missing: rangesOf(missing), ExtraMs: uint32(extra.Milliseconds()),
+			Ranges: rangesOf(a.toPause), Principal: a.share, ViewId: a.id, Missing: rangesOf(missing), ExtraMs: uint32(extra.Milliseconds()),
 		}
 	}
 	pauses := ctxutil.Backoff{First: firstPause, Most: surveyRound}
 	for nodes := a.nodes; ; nodes = a.s.allNodes() {
 		a.asked = distinct(append(a.asked, nodes...))
-		missing := gaps(a.keys, a.toHold)
+		missing := gaps(a.keys, a.toPause)
 		reqs := toEach(nodes, request(missing[:min(len(missing), maxGaps)]))
 		if len(missing) > maxGaps { // most of them are probably on the nodes that have not responded
 			unheard := slices.DeleteFunc(slices.Clone(nodes), func(node base.StoreID) bool { return sv.responded[node] })
-			maps.Copy(reqs, toEach(unheard, request(a.toHold)))
+			maps.Copy(reqs, toEach(unheard, request(a.toPause)))
 		}
 		sv.ask(reqs)
 		if sv.collect(ctx) || !ctxutil.Sleep(ctx, pauses.Next()) {
@@ -293,7 +293,7 @@ func (a *attempt) drain(ctx context.Context) error {
 	}
 	s := a.s
 	for _, refuse := range []bool{false, true} {
-		reqs := toEach(a.leaders, &pb.DrainShardsRequest{ViewId: a.id, Ranges: rangesOf(a.toHold), Refuse: refuse})
+		reqs := toEach(a.leaders, &pb.DrainShardsRequest{ViewId: a.id, Ranges: rangesOf(a.toPause), Refuse: refuse})
 		replies := callAll(s, bind(s, s.DrainShards, peerClient.DrainShards), reqs)
 		if err := replies.Each(ctx, func(base.StoreID, *pb.DrainShardsResponse) error { return nil }); err != nil {
 			return err
@@ -304,30 +304,30 @@ func (a *attempt) drain(ctx context.Context) error {
 
 // newHoldRequest counts an attempt that pauses writes, and chooses its time limit.
 func (a *attempt) newHoldRequest(ctx context.Context) *pb.HoldShardsRequest {
-	req := &pb.HoldShardsRequest{ViewId: a.id, Ranges: rangesOf(a.toHold)}
+	req := &pb.HoldShardsRequest{ViewId: a.id, Ranges: rangesOf(a.toPause)}
 	deadline, _ := ctx.Deadline()
-	a.brief = !a.cutOnly && a.holds < briefHolds && time.Until(deadline) > briefUntil && !a.s.isSlow()
+	a.brief = !a.cutOnly && a.pauses < briefPauses && time.Until(deadline) > briefUntil && !a.s.isSlow()
 	if a.brief {
-		req.LimitUs = uint32((briefHold + time.Duration(len(a.shards))*briefPerShard).Microseconds())
+		req.LimitUs = uint32((briefLimit + time.Duration(len(a.shards))*briefPerShard).Microseconds())
 	}
-	// If each brief hold had to wait for the cool-down again, the deadline would pass before the first hold of full length.
+	// If each brief pause had to wait for the cool-down again, the deadline would pass before the first pause of full length.
 	a.cooledDown = a.cooledDown && a.brief
-	a.holds++
+	a.pauses++
 	return req
 }
 
-// hold pauses the writes, and decides the open batches. It waits only for the nodes that lead shards.
-func (a *attempt) hold(ctx context.Context) error {
+// pause pauses the writes, and decides the open batches. It waits only for the nodes that lead shards.
+func (a *attempt) pause(ctx context.Context) error {
 	s := a.s
 	req := a.newHoldRequest(ctx)
 	req.Copy, req.Principal = !a.cutOnly, a.share
-	hold := bind(s, s.HoldShards, peerClient.HoldShards)
+	pause := bind(s, s.HoldShards, peerClient.HoldShards)
 	if req.Copy {
 		a.asked = distinct(append(a.asked, a.followers...))
-		callAll(s, hold, toEach(a.followers, req))
+		callAll(s, pause, toEach(a.followers, req))
 	}
 	a.copied, a.due = make(map[base.StoreID]bool), math.MaxUint64
-	err := callAll(s, hold, toEach(a.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
+	err := callAll(s, pause, toEach(a.leaders, req)).Each(ctx, func(node base.StoreID, resp *pb.HoldShardsResponse) error {
 		a.copied[node], a.due = resp.Copied, min(a.due, resp.Due)
 		shards, err := decodeShards(node, resp.Shards)
 		a.learn(node, shards)
@@ -344,11 +344,11 @@ func (a *attempt) hold(ctx context.Context) error {
 		return errors.New("a batch with stamped puts was committing during the write pause")
 	}
 	unsealed, err := countParticipants(ctx, slices.Collect(maps.Keys(a.withParticipants)), a.keys, a.s.cfg.Seal)
-	a.toHold = wire.Union(append(a.toHold, unsealed...))
+	a.toPause = wire.Union(append(a.toPause, unsealed...))
 	return err
 }
 
-// release ends the holds. Its beginning is the moment of the cut.
+// release ends the pauses. Its beginning is the moment of the cut.
 func (a *attempt) release(ctx context.Context) error {
 	a.moment = a.s.cfg.Clock.Wall()
 	s, reqs := a.s, toEach(a.leaders, &pb.ReleaseShardsRequest{ViewId: a.id})

@@ -15,8 +15,8 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// hold is what this node holds for one attempt.
-type hold struct {
+// reservation is what this node holds for one attempt.
+type reservation struct {
 	shards *shard.Reservation
 	number uint64                           // of the reservation
 	extra  time.Duration                    // see maxExtra
@@ -29,23 +29,23 @@ type hold struct {
 }
 
 func limitOf(req *pb.HoldShardsRequest) time.Duration {
-	return min(cmp.Or(time.Duration(req.LimitUs)*time.Microsecond, shard.MaxHold), shard.MaxHold)
+	return min(cmp.Or(time.Duration(req.LimitUs)*time.Microsecond, shard.MaxPause), shard.MaxPause)
 }
 
-// finishHold records a hold that has ended, and for how long it has paused writes.
-func (s *Service) finishHold(id string, h *hold, took time.Duration) {
+// finishReservation records a reservation that has ended, and for how long it has paused writes.
+func (s *Service) finishReservation(id string, h *reservation, took time.Duration) {
 	h.took = took
 	close(h.over)
 	time.AfterFunc(callTimeout+h.extra, func() { // the coordinator may yet ask how long it took
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		delete(s.mu.holds, id)
+		delete(s.mu.reservations, id)
 	})
 	if took > 0 {
-		s.metrics.holdSeconds.Observe(took.Seconds())
+		s.metrics.pauseSeconds.Observe(took.Seconds())
 	}
-	if took >= shard.MaxHold*9/10 { // the limit begins a little before the pause
-		s.cfg.Logger.Warn("the write pause for a view reached its time limit: a node is slow or down", "view", id, "limit", shard.MaxHold)
+	if took >= shard.MaxPause*9/10 { // the limit begins a little before the pause
+		s.cfg.Logger.Warn("the write pause for a view reached its time limit: a node is slow or down", "view", id, "limit", shard.MaxPause)
 	}
 }
 
@@ -70,10 +70,10 @@ func describeHeld(shards []shard.HeldShard, spans wire.Spans) []*pb.HeldShard {
 	return all
 }
 
-// endHold releases the shards of an attempt, and returns for how long they were held.
-func (s *Service) endHold(ctx context.Context, id string) time.Duration {
+// endReservation releases the shards of an attempt, and returns for how long they were held.
+func (s *Service) endReservation(ctx context.Context, id string) time.Duration {
 	s.mu.Lock()
-	h := s.mu.holds[id]
+	h := s.mu.reservations[id]
 	s.mu.Unlock()
 	if h == nil {
 		return 0
@@ -83,7 +83,7 @@ func (s *Service) endHold(ctx context.Context, id string) time.Duration {
 	case <-h.over:
 		return h.took
 	case <-ctx.Done():
-		return shard.MaxHold
+		return shard.MaxPause
 	}
 }
 
@@ -105,7 +105,7 @@ func (s *Service) PublishPlan(ctx context.Context, req *pb.PublishPlanRequest) (
 		return nil, err
 	}
 	s.table.addPlan(p)
-	s.endHold(ctx, req.Plan.ViewId)
+	s.endReservation(ctx, req.Plan.ViewId)
 	_, err = s.table.copyOf(req.Plan.ViewId)
 	return &pb.PublishPlanResponse{}, err
 }
@@ -210,7 +210,7 @@ func (s *Service) DropCopy(ctx context.Context, req *pb.DropCopyRequest) (*pb.Dr
 	} else {
 		s.table.end(req.ViewId, ending{reasonClosed, "it was closed by " + req.ClosedBy})
 	}
-	return &pb.DropCopyResponse{HeldUs: uint64(s.endHold(ctx, req.ViewId).Microseconds())}, nil
+	return &pb.DropCopyResponse{HeldUs: uint64(s.endReservation(ctx, req.ViewId).Microseconds())}, nil
 }
 
 // ListCopies implements ViewPeerService.

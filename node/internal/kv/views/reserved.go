@@ -26,13 +26,13 @@ const (
 	// maxReservation ends a reservation whose coordinator has died.
 	maxReservation = 2 * surveyTimeout
 	// maxFollowerWait ends it sooner once followers wait, which they do for the pause and then for their copy.
-	maxFollowerWait = 2 * shard.MaxHold
+	maxFollowerWait = 2 * shard.MaxPause
 	// maxExtra bounds the time that the coordinator of a large cluster adds to the survey, and to the followers' wait.
 	maxExtra = 5 * time.Second
 )
 
 // reservation returns the node's reservation for an attempt, which it makes if there is none.
-func (s *Service) reservation(id string, extra time.Duration) (*hold, error) {
+func (s *Service) reservation(id string, extra time.Duration) (*reservation, error) {
 	if err := checkID(id); err != nil {
 		return nil, err
 	}
@@ -40,12 +40,13 @@ func (s *Service) reservation(id string, extra time.Duration) (*hold, error) {
 		return nil, err
 	}
 	s.mu.Lock()
-	h, known := s.mu.holds[id]
+	h, known := s.mu.reservations[id]
 	if !known {
-		h = &hold{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{}), locked: map[base.ShardID]shard.HeldShard{}}
+		h = &reservation{shards: s.cfg.Store.Reserve(), number: rand.Uint64(), over: make(chan struct{}),
+			locked: map[base.ShardID]shard.HeldShard{}}
 		h.extra = min(extra, maxExtra)
 		h.ctx, h.end = context.WithTimeout(s.ctx, maxReservation+2*h.extra)
-		s.mu.holds[id] = h
+		s.mu.reservations[id] = h
 	}
 	s.mu.Unlock()
 	if known {
@@ -54,7 +55,7 @@ func (s *Service) reservation(id string, extra time.Duration) (*hold, error) {
 		context.AfterFunc(h.ctx, func() {
 			defer s.running.Done()
 			h.shards.End(s.ctx)
-			s.finishHold(id, h, h.shards.Paused())
+			s.finishReservation(id, h, h.shards.Paused())
 		})
 	}
 	if s.table.hasEnded(id) { // DropCopy has overtaken this call
@@ -147,7 +148,7 @@ const codeInStep = codes.Aborted
 
 // checkStandby fails if paused shards of a standby may be no state of its source (C8). A step that has written to one of them cannot
 // end while another that it has yet to write is paused, so the last node to pause sees the step.
-func (s *Service) checkStandby(ctx context.Context, h *hold, req *pb.HoldShardsRequest) error {
+func (s *Service) checkStandby(ctx context.Context, h *reservation, req *pb.HoldShardsRequest) error {
 	if !h.shards.OnStandby() {
 		return nil
 	}
@@ -165,7 +166,7 @@ func (s *Service) checkStandby(ctx context.Context, h *hold, req *pb.HoldShardsR
 }
 
 // keepParticipants keeps the unresolved batches of shards for Overlay.
-func (s *Service) keepParticipants(h *hold, shards []shard.HeldShard) {
+func (s *Service) keepParticipants(h *reservation, shards []shard.HeldShard) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, described := range shards {
@@ -180,7 +181,7 @@ func (s *Service) keepParticipants(h *hold, shards []shard.HeldShard) {
 func (s *Service) Overlay(id string, sh *pb.ViewShard) (writes []feed.Event, _ error) {
 	var participants []*apply.Participant
 	s.mu.Lock()
-	if h := s.mu.holds[id]; h != nil {
+	if h := s.mu.reservations[id]; h != nil {
 		participants = h.locked[base.ShardID(sh.ShardId)].Participants.Locked()
 	}
 	s.mu.Unlock()

@@ -41,20 +41,20 @@ const (
 	firstPause = 2 * time.Millisecond
 	lastPause  = 200 * time.Millisecond
 
-	// The first holds end early by themselves. One node that stalls would otherwise stop the writes of all shards for as long, and
+	// The first pauses end early by themselves. One node that stalls would otherwise stop the writes of all shards for as long, and
 	// a moment later it mostly responds again.
-	briefHolds    = 5
-	briefHold     = 10 * time.Millisecond
+	briefPauses   = 5
+	briefLimit    = 10 * time.Millisecond
 	briefPerShard = 60 * time.Microsecond
 	briefPause    = 100 * time.Millisecond
-	// briefUntil is the time before the caller's deadline from which no hold is brief. The Go client gives its first
+	// briefUntil is the time before the caller's deadline from which no pause is brief. The Go client gives its first
 	// attempt 3 s.
 	briefUntil = 1500 * time.Millisecond
-	// slowFor is how long a node uses no brief holds after all those of one view have failed. They would only add cool-down.
+	// slowFor is how long a node uses no brief pauses after all those of one view have failed. They would only add cool-down.
 	slowFor = 10 * time.Second
 )
 
-// isSlow reports whether brief holds have lately been too short for the cluster.
+// isSlow reports whether brief pauses have lately been too short for the cluster.
 func (s *Service) isSlow() bool { return s.cfg.Clock.Boot() < time.Duration(s.slowUntil.Load()) }
 
 // OpenView implements ViewService.
@@ -98,10 +98,10 @@ type order struct {
 	share      string // whose share of max-views the copies count against; "": nobody's
 	ttl        time.Duration
 	spans      wire.Spans // to be read
-	toHold     wire.Spans // these, and the anchors of participants that could not be sealed
-	cooledDown bool       // it has waited for the cool-down of the shards since its last hold of full length
+	toPause    wire.Spans // these, and the anchors of participants that could not be sealed
+	cooledDown bool       // it has waited for the cool-down of the shards since its last pause of full length
 	drains     bool       // it has met a prepared stamped put
-	holds      uint32
+	pauses     uint32
 	heldUS     uint64 // the longest of them
 
 	cutOnly bool // no copies are made
@@ -131,7 +131,7 @@ func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
 	if o.spans = spansOf(req.Ranges); len(o.spans) == 0 {
 		o.spans = wire.Spans{wire.UserSpan(nil, nil)}
 	}
-	o.toHold = slices.Clone(o.spans)
+	o.toPause = slices.Clone(o.spans)
 	return o, nil
 }
 
@@ -162,7 +162,7 @@ type attempt struct {
 	*order
 	id     string
 	nodes  []base.StoreID // to survey first
-	asked  []base.StoreID // may have a reservation, a hold or a copy
+	asked  []base.StoreID // may have a reservation, a pause or a copy
 	brief  bool
 	moment time.Time // at which all shards were held
 	due    uint64    // the lowest of the leaders
@@ -229,7 +229,7 @@ func (a *attempt) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse
 			if drops := s.dropCopies(a.asked, a.id, ""); a.brief {
 				drops.Within(ctx, briefPause, func(r longjob.Reply[pb.DropCopyResponse]) { a.heldUS = max(a.heldUS, r.Resp.GetHeldUs()) })
 				ctxutil.Sleep(ctx, briefPause)
-				if a.holds == briefHolds {
+				if a.pauses == briefPauses {
 					s.slowUntil.Store(int64(s.cfg.Clock.Boot() + slowFor))
 				}
 			}
@@ -244,7 +244,7 @@ func (a *attempt) run(ctx context.Context, phases []phase) (*pb.OpenViewResponse
 	s.metrics.attempts.WithLabelValues("ok").Inc()
 	s.cfg.Logger.Debug("view opened", "view", a.id, "owner", a.caller.Name, "shards", len(a.read), "held_us", a.heldUS)
 	return &pb.OpenViewResponse{
-		ViewId: a.id, TtlMs: uint32(a.ttl.Milliseconds()), Shards: uint32(len(a.read)), Tries: a.holds, HeldUs: a.heldUS, PhaseUs: took,
+		ViewId: a.id, TtlMs: uint32(a.ttl.Milliseconds()), Shards: uint32(len(a.read)), Tries: a.pauses, HeldUs: a.heldUS, PhaseUs: took,
 	}, nil
 }
 
@@ -300,7 +300,7 @@ func (a *attempt) awaitPins(ctx context.Context) error {
 	}) {
 		return nil
 	}
-	if status.Code(failure) == codes.ResourceExhausted && a.holds > 2 { // before that, the others may only have been late
+	if status.Code(failure) == codes.ResourceExhausted && a.pauses > 2 { // before that, the others may only have been late
 		return failure
 	}
 	return fmt.Errorf("fewer than a majority of a shard's replicas pinned the view: %s", cmp.Or(longjob.Text(failure), "they lag"))

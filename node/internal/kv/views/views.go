@@ -91,8 +91,8 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		holds   map[string]*hold
-		shunned map[base.StoreID]bool // have failed their last read, and are asked last
+		reservations map[string]*reservation
+		shunned      map[base.StoreID]bool // have failed their last read, and are asked last
 	}
 }
 
@@ -100,7 +100,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{cfg: cfg, metrics: newMetrics(cfg.Registerer)}
 	s.table = newTable(&s.cfg, s.metrics)
-	s.mu.holds, s.mu.shunned = make(map[string]*hold), make(map[base.StoreID]bool)
+	s.mu.reservations, s.mu.shunned = make(map[string]*reservation), make(map[base.StoreID]bool)
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	return s
 }
@@ -176,7 +176,7 @@ func checkRange(start, end []byte) error {
 
 type metrics struct {
 	attempts, ended *prometheus.CounterVec
-	holdSeconds     prometheus.Histogram
+	pauseSeconds    prometheus.Histogram
 	phaseSeconds    *prometheus.HistogramVec
 	open, kept      prometheus.Gauge
 }
@@ -191,7 +191,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		ended: f.CounterVec("shardd_view_ended_total",
 			"Copies of views that this node has freed, by reason: closed, unused, expired (the reader did not renew it) or "+
 				"evicted (the disk was low on space, or view-disk-limit was reached).", "reason"),
-		holdSeconds: f.Histogram("shardd_view_hold_seconds",
+		pauseSeconds: f.Histogram("shardd_view_hold_seconds",
 			"Duration of the write pauses that this node made to open views. If they are long, see shardd_view_phase_seconds.",
 			buckets),
 		phaseSeconds: f.HistogramVec("shardd_view_phase_seconds",

@@ -147,7 +147,7 @@ func (c *copies) release() {
 }
 
 // loan keeps the reservations of a message that goes to gRPC. The zero value is the loan of a small message.
-type loan struct{ hold *budget.Hold }
+type loan struct{ hold *budget.Unread }
 
 // lend keeps some reservations for a message to an address.
 func lend(to string, reservations ...*reservation) loan {
@@ -173,7 +173,7 @@ func lend(to string, reservations ...*reservation) loan {
 			return slices.ContainsFunc(held, func(r *reservation) bool { return r.pool.othersWait(to) }) && s.evict(to, heartbeat)
 		}
 	}
-	return loan{budget.HoldUntilRead(reader, func() {
+	return loan{budget.KeepUntilRead(reader, func() {
 		for _, r := range held {
 			r.release()
 		}

@@ -56,11 +56,11 @@ func (s *Nodes) DecommissionNode(ctx context.Context, req *pb.DecommissionNodeRe
 }
 
 func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (*pb.DecommissionNodeResponse, error) {
-	marks, err := jobs.ReadMarks(ctx, s.Dir)
+	drains, err := jobs.ReadDrains(ctx, s.Dir)
 	if err != nil {
 		return nil, err
 	}
-	if c := marks.Commissions[node]; c == placement.Decommissioned || c == placement.Removed {
+	if c := drains.Commissions[node]; c == placement.Decommissioned || c == placement.Removed {
 		return nil, jobs.Refusal("shardctl nodes list shows the nodes", "%s is already %s", node, c)
 	}
 	if _, err := s.Policy.Current(ctx); err != nil {

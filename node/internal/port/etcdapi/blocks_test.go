@@ -48,7 +48,7 @@ func TestWithoutBlocksAFileIsSentFromMemoryOrRefused(t *testing.T) {
 		for _, reserved := range []bool{true, false} {
 			m, released := testutil.Result(space.NewFile(keyspacebudget.Reservation{}))(t).NewMessage(), false
 			testutil.Must(t, m.Add(want))
-			unread := budget.HoldUntilRead(budget.Reader{}, func() { released = true })
+			unread := budget.KeepUntilRead(budget.Reader{}, func() { released = true })
 			sent, err := portCodec{}.Marshal(&spooledResponse{message: m, unread: unread, reserved: reserved})
 			got := &etcdpb.RangeResponse{}
 			testutil.Must(t, proto.Unmarshal(sent.Materialize(), got))

@@ -94,9 +94,9 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	if spooled := c.output.Spooled; spooled != nil {
 		c.output.Spooled = nil
 		sendUncompressed(ctx)
-		return s.holdSpooled(c, spooled), nil
+		return s.keepSpooled(c, spooled), nil
 	}
-	return s.holdResponse(c, resp.(proto.Message)), nil
+	return s.keepResponse(c, resp.(proto.Message)), nil
 }
 
 // whileServed returns the context of a call that has no end of its own. It ends when the server drains or the caller loses its rights,
@@ -211,7 +211,7 @@ func (s *admittedStream) SendMsg(m any) error {
 	if w, ok := m.(*etcdpb.WatchResponse); ok && w.Canceled && w.CancelReason == etcdpb.ErrPermissionDenied.Error() {
 		w.CancelReason = s.call.blameToken(etcdpb.ErrPermissionDenied).Error()
 	}
-	held, err := s.server.holdMessage(s.ctx, s.call, m.(proto.Message))
+	held, err := s.server.keepMessage(s.ctx, s.call, m.(proto.Message))
 	if err != nil {
 		return err
 	}
@@ -223,5 +223,5 @@ func (s *admittedStream) sendSpooled(m *spool.Message) error {
 		m.Close()
 		return context.Cause(s.ctx)
 	}
-	return s.ServerStream.SendMsg(s.server.holdSpooled(s.call, m))
+	return s.ServerStream.SendMsg(s.server.keepSpooled(s.call, m))
 }

@@ -27,7 +27,7 @@ import (
 // spooledResponse is a response in a file, on its way to a client.
 type spooledResponse struct {
 	message *spool.Message
-	unread  *budget.Hold
+	unread  *budget.Unread
 	conn    *conn
 	call    context.Context
 	// Unless gRPC can send lazy blocks, the response is read as a whole, if its memory could be reserved.
@@ -44,8 +44,8 @@ type spooledResponse struct {
 	}
 }
 
-// holdSpooled takes over a message, and returns what to pass to gRPC or to the gateway.
-func (s *Server) holdSpooled(c *call, m *spool.Message) *spooledResponse {
+// keepSpooled takes over a message, and returns what to pass to gRPC or to the gateway.
+func (s *Server) keepSpooled(c *call, m *spool.Message) *spooledResponse {
 	r := &spooledResponse{message: m, conn: c.conn, call: c.Context, lazy: s.sendsLazily()}
 	memory := s.unread.Account("").Reservation()
 	if !r.lazy {

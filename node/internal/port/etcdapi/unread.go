@@ -26,19 +26,19 @@ const (
 	unreadShares = 4
 )
 
-// holdResponse returns what the interceptor of a unary call passes to gRPC. It may take over the call's reservation.
-func (s *Server) holdResponse(c *call, resp proto.Message) any {
+// keepResponse returns what the interceptor of a unary call passes to gRPC. It may take over the call's reservation.
+func (s *Server) keepResponse(c *call, resp proto.Message) any {
 	size := rpc.Size(resp)
 	if size <= smallResponse || c.keyspaces == nil {
 		return resp
 	}
 	memory := c.output.Memory.Move()
 	c.keyspaces.Retain(c.name, &memory, size)
-	return s.hold(c, resp, memory.Release)
+	return s.keep(c, resp, memory.Release)
 }
 
-// holdMessage waits until there is memory for a message of a stream, and returns what to pass to gRPC.
-func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any, error) {
+// keepMessage waits until there is memory for a message of a stream, and returns what to pass to gRPC.
+func (s *Server) keepMessage(ctx context.Context, c *call, m proto.Message) (any, error) {
 	size := int64(rpc.Size(m))
 	if size <= smallResponse || c.keyspaces == nil {
 		return m, nil
@@ -56,22 +56,22 @@ func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any
 		releaseOwn()
 		return nil, ctx.Err()
 	}
-	return s.hold(c, m, sync.OnceFunc(func() {
+	return s.keep(c, m, sync.OnceFunc(func() {
 		memory.Release()
 		releaseOwn()
 	})), nil
 }
 
-// hold wraps a response so that release is called once the response is written or the connection is closed.
-func (s *Server) hold(c *call, m proto.Message, release func()) *rpc.Held {
+// keep wraps a response so that release is called once the response is written or the connection is closed.
+func (s *Server) keep(c *call, m proto.Message, release func()) *rpc.Held {
 	return &rpc.Held{Message: m, Gone: s.track(c, release).Release, Call: c.Context}
 }
 
 // track begins to watch a response that waits for its client.
-func (s *Server) track(c *call, release func()) *budget.Hold {
+func (s *Server) track(c *call, release func()) *budget.Unread {
 	conn, keyspaces, name := c.conn, c.keyspaces, c.name
 	shortages := keyspaces.Shortages(name)
-	return budget.HoldUntilRead(budget.Reader{
+	return budget.KeepUntilRead(budget.Reader{
 		Timeout: unreadTimeout, Conn: conn.ctx,
 		Short: func() bool { return s.unread.Waiting() || keyspaces.Shortages(name) != shortages },
 		Gone: func(evict bool) bool {

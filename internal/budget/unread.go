@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// checkEvery is how often a Hold looks at its reader.
+// checkEvery is how often an Unread looks at its reader.
 const checkEvery = 500 * time.Millisecond
 
 // Reader describes the client that has to read a response.
@@ -21,12 +21,12 @@ type Reader struct {
 	Conn context.Context
 }
 
-// Hold is a response that waits for its client. gRPC accepts a response at once, and keeps it for as long as the client does not
+// Unread is a response that waits for its client. gRPC accepts a response at once, and keeps it for as long as the client does not
 // read it, even after the call has ended. Only closing the connection frees it. So a client that stalls while memory is short loses
-// its connection. A Hold also notices a closed connection, whose responses gRPC leaves to the garbage collector.
+// its connection. An Unread also notices a closed connection, whose responses gRPC leaves to the garbage collector.
 //
-// A Hold is safe for concurrent use.
-type Hold struct {
+// An Unread is safe for concurrent use.
+type Unread struct {
 	mu        sync.Mutex
 	reader    Reader
 	release   func() // nil once it was called
@@ -35,9 +35,9 @@ type Hold struct {
 	abandoned bool
 }
 
-// HoldUntilRead calls release once: when Hold.Release is called, or when the reader is gone.
-func HoldUntilRead(reader Reader, release func()) *Hold {
-	h := &Hold{reader: reader, release: release, progress: time.Now()}
+// KeepUntilRead calls release once: when Unread.Release is called, or when the reader is gone.
+func KeepUntilRead(reader Reader, release func()) *Unread {
+	h := &Unread{reader: reader, release: release, progress: time.Now()}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if reader.Conn != nil {
@@ -49,7 +49,7 @@ func HoldUntilRead(reader Reader, release func()) *Hold {
 }
 
 // Progress notes that the client has read something, which starts its timeout again.
-func (h *Hold) Progress() {
+func (h *Unread) Progress() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.progress = time.Now()
@@ -57,14 +57,14 @@ func (h *Hold) Progress() {
 
 // Abandon notes that gRPC may have dropped the response without saying so. The memory is then released after the timeout, and the
 // client keeps its connection.
-func (h *Hold) Abandon() {
+func (h *Unread) Abandon() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.abandoned = true
 }
 
 // Release ends the hold. It may be called more than once.
-func (h *Hold) Release() {
+func (h *Unread) Release() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.release == nil {
@@ -77,7 +77,7 @@ func (h *Hold) Release() {
 	h.release, h.reader = nil, Reader{}
 }
 
-func (h *Hold) check() {
+func (h *Unread) check() {
 	h.mu.Lock()
 	released, reader, abandoned := h.release == nil, h.reader, h.abandoned
 	stalled := time.Since(h.progress) >= reader.Timeout

@@ -49,7 +49,7 @@ func (c *cluster) holdAll(n *testNode) (at []Position, r reserved) {
 // pinning returns the stores that can pin all positions now.
 func (c *cluster) pinning(at []Position) (stores []base.StoreID) {
 	c.each(func(n *testNode) {
-		v, pinned, err := n.store.holds.pin(c.t.Context(), at)
+		v, pinned, err := n.store.pauses.pin(c.t.Context(), at)
 		if err != nil {
 			c.t.Fatal(err)
 		}

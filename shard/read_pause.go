@@ -27,11 +27,11 @@ import (
 // can have seen an entry that its leader has not committed, so such writes take effect after the cut. The exception is an Intent.
 
 const (
-	// MaxHold is the longest time for which a write waits, however many pauses overlap.
-	MaxHold = 500 * time.Millisecond
+	// MaxPause is the longest time for which a write waits, however many pauses overlap.
+	MaxPause = 500 * time.Millisecond
 	// coolDownFactor is how many times as long as it was held a shard cools down (C4).
 	coolDownFactor = 20
-	// maxCharged is the most of one hold that is paid for. A longer one has met a fault, and its full cool-down would outlast the
+	// maxCharged is the most of one pause that is paid for. A longer one has met a fault, and its full cool-down would outlast the
 	// deadline of the next attempt.
 	maxCharged = 200 * time.Millisecond
 	// coolDownCredit is the cool-down that a shard may owe before anybody waits, so that a second attempt can follow a first at once.
@@ -122,7 +122,7 @@ func (l *heldLeaders) noteEntries(r *replica) {
 // has reports whether a replica's writes are paused.
 func (l *heldLeaders) has(r *replica) bool {
 	for _, p := range l.shares {
-		if p.paused && !p.resumed && l.w.now < p.since+MaxHold && p.leaders[r] != nil {
+		if p.paused && !p.resumed && l.w.now < p.since+MaxPause && p.leaders[r] != nil {
 			return true
 		}
 	}
@@ -138,7 +138,7 @@ func (l *heldLeaders) blocks(r *replica) bool {
 	if !ok {
 		since, l.blocked[r] = l.w.now, l.w.now
 	}
-	return l.w.now < since+MaxHold
+	return l.w.now < since+MaxPause
 }
 
 // delays reports whether a message could commit an entry during a pause (C1). If so, it keeps the message until a pause ends.
@@ -169,7 +169,7 @@ func (l *heldLeaders) resume(p *reservedShare) {
 	now := l.w.now
 	running := slices.DeleteFunc(slices.Clone(l.shares), func(other *reservedShare) bool { return !other.paused || other.resumed })
 	l.w.peek(func() {
-		maps.DeleteFunc(l.coolDowns, func(_ base.ShardID, owed coolDown) bool { return owed.until+MaxHold < now })
+		maps.DeleteFunc(l.coolDowns, func(_ base.ShardID, owed coolDown) bool { return owed.until+MaxPause < now })
 		for r, leader := range p.leaders {
 			owed := l.coolDowns[r.shard]
 			from := min(p.since, cmp.Or(leader.refusedSince, p.since))
@@ -216,7 +216,7 @@ func (l *heldLeaders) hasPostponed(r *replica) bool {
 // mayReserve reports whether a share may take a replica.
 func (l *heldLeaders) mayReserve(p *reservedShare, r *replica) bool {
 	waiting, ok := l.postponed[r]
-	return mayHold(r) && (!ok || p.leaders[r] != nil || l.w.now < waiting.since+maxPostponed)
+	return mayPause(r) && (!ok || p.leaders[r] != nil || l.w.now < waiting.since+maxPostponed)
 }
 
 // applicable returns those of a replica's committed entries that it may apply now (C6).
@@ -272,9 +272,9 @@ func leadsHere(r *replica) bool {
 	return r.lead.Load().leads && !r.worker.disposed() && !r.worker.parked() && r.faulted.Load() == nil
 }
 
-// mayHold reports whether a replica leads, and will still own its range when its log is applied (C2). A split or freeze
+// mayPause reports whether a replica leads, and will still own its range when its log is applied (C2). A split or freeze
 // that is not applied is either tracked or from an earlier term.
-func mayHold(r *replica) bool {
+func mayPause(r *replica) bool {
 	if !leadsHere(r) || r.frozen.Load() != nil || len(r.worker.tracked) > 0 {
 		return false
 	}
@@ -313,12 +313,12 @@ func (l *reservedLeader) describe(index uint64) bool {
 	return true
 }
 
-// holds has the steps of a view that need no reservation.
-type holds struct{ store *Store }
+// pauses has the steps of a view that need no reservation.
+type pauses struct{ store *Store }
 
 // leadersOf returns the replicas that lead a part of spans, in key order.
-func (hs *holds) leadersOf(spans wire.Spans) (out []*replica) {
-	s := hs.store
+func (ps *pauses) leadersOf(spans wire.Spans) (out []*replica) {
+	s := ps.store
 	s.replicas.RLock()
 	defer s.replicas.RUnlock()
 	for _, span := range spans {
@@ -355,11 +355,11 @@ func onWorkers(ctx context.Context, workers []*worker, f func(*worker) error) (e
 const replicasPerPass = 256
 
 // onReplicas calls f for each replica on its worker. After an error the calls may still come.
-func (hs *holds) onReplicas(ctx context.Context, replicas []*replica, f func(w *worker, i int)) error {
+func (ps *pauses) onReplicas(ctx context.Context, replicas []*replica, f func(w *worker, i int)) error {
 	for from := 0; from < len(replicas); from += replicasPerPass {
 		places := make(map[*worker][]int)
 		for i := from; i < min(from+replicasPerPass, len(replicas)); i++ {
-			w := hs.store.workerOf(replicas[i].shard)
+			w := ps.store.workerOf(replicas[i].shard)
 			places[w] = append(places[w], i)
 		}
 		if err := onWorkers(ctx, slices.Collect(maps.Keys(places)), func(w *worker) error {
@@ -380,10 +380,10 @@ type responseQueue chan wire.Response
 // Complete implements Waiter.
 func (q responseQueue) Complete(_ uint64, resp wire.Response) { q <- resp }
 
-// awaitIndexes waits until replicas have applied their indexes or have ended, for about MaxHold at most.
-func (hs *holds) awaitIndexes(ctx context.Context, replicas []*replica, index func(i int) uint64) {
-	s := hs.store
-	responses, open, deadline := make(responseQueue, len(replicas)), 0, s.clock.Boot()+MaxHold
+// awaitIndexes waits until replicas have applied their indexes or have ended, for about MaxPause at most.
+func (ps *pauses) awaitIndexes(ctx context.Context, replicas []*replica, index func(i int) uint64) {
+	s := ps.store
+	responses, open, deadline := make(responseQueue, len(replicas)), 0, s.clock.Boot()+MaxPause
 	for i, r := range replicas {
 		if r.applied.Load() >= index(i) {
 			continue
@@ -411,15 +411,15 @@ type Position struct {
 }
 
 // pin opens one view, and returns the shards that are exactly at their positions in it. The caller closes the view.
-func (hs *holds) pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
+func (ps *pauses) pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
 	var replicas []*replica
 	var wanted []Position
 	for _, p := range at {
-		if r := hs.store.replicas.serving(p.Shard); r != nil {
+		if r := ps.store.replicas.serving(p.Shard); r != nil {
 			replicas, wanted = append(replicas, r), append(wanted, p)
 		}
 	}
-	hs.awaitIndexes(ctx, replicas, func(i int) uint64 {
+	ps.awaitIndexes(ctx, replicas, func(i int) uint64 {
 		if !wanted[i].Wait {
 			return 0
 		}
@@ -432,7 +432,7 @@ func (hs *holds) pin(ctx context.Context, at []Position) (*engine.MultiView, []b
 			descs, places = append(descs, r.desc.Load()), append(places, i)
 		}
 	}
-	v, err := hs.store.engine.OpenMultiView(descs)
+	v, err := ps.store.engine.OpenMultiView(descs)
 	if err != nil {
 		return nil, nil, err
 	}
