@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
@@ -140,5 +141,31 @@ func TestADamagedEntryOfALongLogCostsOnlyItsReplica(t *testing.T) {
 	}
 	for _, other := range []base.ShardID{1, 3, 4} {
 		checkLongLog(t, mustLog(t, e, loadReplica(t, e, other)), other)
+	}
+}
+
+func TestTwoDamagedEntriesSpareTheLogsBetweenThem(t *testing.T) {
+	const index = InitialIndex + 3
+	o := testOptions(t, NewMemFS())
+	o.blockBytes = 1 << 10 // each entry has a block of its own
+	e := mustOpen(t, o)
+	e.SetLogBacklog(math.MaxUint64)
+	growLongLogs(t, e, 1)
+	mustClose(t, e)
+	file, damaged := filesWith(t, o.FS, ".blob")[0], []base.ShardID{1, longLogs}
+	for _, shard := range damaged {
+		damageTable(t, o.FS, file, bytes.Index(readFile(t, o.FS, file), longLogEntryAt(shard, index).Data[100:120]))
+	}
+
+	reports := newReported(&o)
+	e = mustOpen(t, o)
+	defer mustClose(t, e)
+	if _, err := mustLog(t, e, loadReplica(t, e, 1)).Entries(index, index+1, math.MaxUint64); !errors.Is(err, ErrCorrupt) {
+		t.Fatalf("the read of a damaged entry: %v", err)
+	}
+	for range damaged {
+		if first, last, ok := LocalShards(reports.next(t)); !ok || first != last || !slices.Contains(damaged, first) {
+			t.Fatalf("the shards %s to %s were reported", first, last)
+		}
 	}
 }

@@ -146,6 +146,8 @@ func newLostRows(db *pebble.DB) *lostRows {
 	l := &lostRows{}
 	// An unreadable descriptor only makes a range wider, so no key is missed.
 	_ = replicas.ScanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+		logStart, logEnd := layout.ShardSpan(layout.SpanRaft, shard) // the entries of a long log are in blob files too
+		l.bounds = append(l.bounds, logStart, logEnd)
 		if d, err := layout.DecodeDescriptor(shard, v); err == nil {
 			l.bounds = append(l.bounds, bytes.Clone(d.Start), bytes.Clone(d.End))
 		}
