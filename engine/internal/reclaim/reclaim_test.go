@@ -473,6 +473,21 @@ func TestATableKeepsItsScansWhileAViewPreventsSorting(t *testing.T) {
 	})
 }
 
+func TestTheScansOfReplacedTablesAreForgotten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newReclaimer(t)
+		for range 8 {
+			write(t, r.DB, 10, 1<<10, func(int) bool { return true })
+			settle(t, r.DB)
+			r.NoteScan(userKey(1), r.bytesPerSample())
+			r.SortScanned(t.Context())
+			if n := len(r.scans.counts); n < 1 || n > 3 {
+				t.Fatalf("a store with one table has counts of %d", n)
+			}
+		}
+	})
+}
+
 func TestTheToleratedGarbageFollowsTheFreeSpaceAndTheLimitOfFiles(t *testing.T) {
 	const gib = 1 << 30
 	r := newReclaimer(t)

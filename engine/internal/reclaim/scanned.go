@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"maps"
 	"slices"
-	"sort"
 	"sync"
 	"sync/atomic"
 
@@ -34,7 +34,10 @@ type scans struct {
 		sync.Mutex
 		samples [][]byte
 	}
-	counts map[uint64]int // samples by the ID of a table in the last level; owned by SortScanned
+
+	// These are by the ID of a table in the last level, and owned by SortScanned.
+	counts map[uint64]int    // its samples
+	due    map[uint64][]byte // one of its keys, if it is worth sorting
 }
 
 func (r *Reclaimer) bytesPerSample() int64 { return max(r.TableBytes/samplesPerTable, 1) }
@@ -59,48 +62,84 @@ func (r *Reclaimer) SortScanned(ctx context.Context) {
 	samples := s.mu.samples
 	s.mu.samples = nil
 	s.mu.Unlock()
-	for more := len(samples) > 0; more; more = r.State.Now()-began < Tick/4 {
-		inv, err := lsm.Take(r.DB)
-		if err != nil {
-			return
-		}
-		tables := lastLevelIn(inv, allData())
-		s.count(tables, samples)
-		samples = nil
-		i := slices.IndexFunc(tables, func(t lsm.Table) bool {
-			scanned, cost := float64(int64(s.counts[t.ID])*r.bytesPerSample()), wastePerSort*float64(t.Bytes+t.ValueBytes)
-			return scanned > cost && scattered(&t) > max(cost/scanned, leastScattered)
-		})
+	if len(samples) == 0 {
+		return
+	}
+	r.countScans(samples)
+	for more := true; more && len(s.due) > 0; more = r.State.Now()-began < Tick/4 {
 		// The old copies become garbage, so sorting waits for a pass when it has made too much.
-		if u := r.usageOf(r.DB.Metrics()); i < 0 || u.garbage > usualGarbage*u.scale {
+		if u := r.usageOf(r.DB.Metrics()); u.garbage > usualGarbage*u.scale {
 			return
 		}
-		err = r.sortValues(ctx, tables[i].Range)
+		id := slices.Min(slices.Collect(maps.Keys(s.due)))
+		var err error
+		if t := r.tableAt(s.due[id]); t != nil && t.ID == id { // otherwise a compaction has replaced it
+			if err = r.sortValues(ctx, t.Range); err == nil {
+				r.NoteWrite()
+			}
+		}
 		if !errors.Is(err, errSortLater) { // a table that cannot be sorted must not block the others
-			delete(s.counts, tables[i].ID)
+			s.forget(id)
 		}
 		if err != nil {
 			return
 		}
-		r.NoteWrite()
 	}
 }
 
-// count adds samples to the tables, and forgets all other tables.
-func (s *scans) count(tables []lsm.Table, samples [][]byte) {
-	counts := make(map[uint64]int, len(s.counts))
-	for i := range tables {
-		if id := tables[i].ID; s.counts[id] > 0 {
-			counts[id] = s.counts[id]
-		}
+// countScans adds samples to their tables, and notes those that are due.
+func (r *Reclaimer) countScans(samples [][]byte) {
+	s := &r.scans
+	if s.counts == nil {
+		s.counts, s.due = make(map[uint64]int), make(map[uint64][]byte)
 	}
+	r.forgetReplacedTables()
 	for _, key := range samples {
-		i := sort.Search(len(tables), func(i int) bool { return bytes.Compare(key, tables[i].Hi) < 0 })
-		if i < len(tables) && bytes.Compare(key, tables[i].Lo) >= 0 {
-			counts[tables[i].ID]++
+		t := r.tableAt(key)
+		if t == nil {
+			continue
+		}
+		s.counts[t.ID]++
+		scanned, cost := float64(int64(s.counts[t.ID])*r.bytesPerSample()), wastePerSort*float64(t.Bytes+t.ValueBytes)
+		if scanned > cost && scattered(t) > max(cost/scanned, leastScattered) {
+			s.due[t.ID] = key
 		}
 	}
-	s.counts = counts
+}
+
+// forgetReplacedTables bounds the counts. It lists the tables only once half of the counts are stale, so each pays for a table or two.
+func (r *Reclaimer) forgetReplacedTables() {
+	s := &r.scans
+	if len(s.counts) <= 2*int(r.DB.Metrics().Levels[lsm.LastLevel].TablesCount) {
+		return
+	}
+	inv, err := lsm.TakeLevel(r.DB, lsm.LastLevel, allData())
+	if err != nil {
+		return
+	}
+	current := make(map[uint64]bool, len(inv.Tables))
+	for i := range inv.Tables {
+		current[inv.Tables[i].ID] = true
+	}
+	for id := range s.counts {
+		if !current[id] {
+			s.forget(id)
+		}
+	}
+}
+
+func (s *scans) forget(table uint64) {
+	delete(s.counts, table)
+	delete(s.due, table)
+}
+
+// tableAt returns the table of the last level whose range has a key, or nil.
+func (r *Reclaimer) tableAt(key []byte) *lsm.Table {
+	inv, err := lsm.TakeLevel(r.DB, lsm.LastLevel, lsm.Range{Lo: key, Hi: lsm.KeyAfter(key)})
+	if err != nil || len(inv.Tables) == 0 {
+		return nil
+	}
+	return &inv.Tables[0]
 }
 
 // scattered returns the fraction of a table's separated values that lie in files with only a few of them.
