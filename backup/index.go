@@ -287,11 +287,14 @@ func (m *Manifest) ShardsIn(ctx context.Context, s Storage, span Span) iter.Seq2
 
 // EachShard passes all files of each shard that overlaps a span to visit, in key order. It reads several lists at a time.
 func (m *Manifest) EachShard(ctx context.Context, s Storage, span Span, visit func(Shard, []File) error) error {
-	return readInBatches(ctx, m.ShardsIn(ctx, s, span), func(sh Shard) ([]File, error) { return sh.readFiles(ctx, s, m.KeyID) }, visit)
+	read := func(sh Shard) ([]File, error) { return sh.readFiles(ctx, s, m.KeyID) }
+	return readInBatches(ctx, requestsAtOnce, m.ShardsIn(ctx, s, span), read, visit)
 }
 
-// readInBatches calls read for requestsAtOnce items at a time, and passes the results to visit in order.
-func readInBatches[T, R any](ctx context.Context, items iter.Seq2[T, error], read func(T) (R, error), visit func(T, R) error) error {
+// readInBatches calls read for atOnce items at a time, and passes the results to visit in order.
+func readInBatches[T, R any](
+	ctx context.Context, atOnce int, items iter.Seq2[T, error], read func(T) (R, error), visit func(T, R) error,
+) error {
 	var batch []T
 	flush := func() error {
 		results, errs := make([]R, len(batch)), make([]error, len(batch))
@@ -316,13 +319,24 @@ func readInBatches[T, R any](ctx context.Context, items iter.Seq2[T, error], rea
 			return err
 		}
 		batch = append(batch, item)
-		if len(batch) == requestsAtOnce {
+		if len(batch) == atOnce {
 			if err := flush(); err != nil {
 				return err
 			}
 		}
 	}
 	return flush()
+}
+
+// listed returns the items of a slice for readInBatches.
+func listed[T any](items []T) iter.Seq2[T, error] {
+	return func(yield func(T, error) bool) {
+		for _, item := range items {
+			if !yield(item, nil) {
+				return
+			}
+		}
+	}
 }
 
 // visitor is the callbacks of a walk.

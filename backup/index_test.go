@@ -462,6 +462,27 @@ func TestAReaderOpensOnlyThePagesAndListsOfItsFiles(t *testing.T) {
 	wantOpened("the last call of a verification", 2)
 }
 
+func TestAVerificationReadsSeveralFilesAtOnceAndEachOnlyOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rounds, readTime = 9, time.Second
+		u := uniformBackup{rounds, verifiedAtOnce()}
+		stored, s := newMemoryStorage("")
+		m := u.write(t, &Writer{Storage: s, Lists: true}, 1, nil, nil)
+		stored.onRead = func(name string) {
+			if path.Ext(name) == ".rows" {
+				time.Sleep(readTime)
+			}
+		}
+		began, calls := time.Now(), 0
+		for next := uint32(0); int(next) < u.shards*u.filesPerShard; calls++ {
+			next = must(Verify(t.Context(), s, &pb.VerifyBackupRequest{Id: m.ID, FirstFile: next})).NextFile
+		}
+		if took := time.Since(began); took != rounds*readTime || calls != 2 {
+			t.Errorf("%d calls took %s, want 2 calls and %s", calls, took, rounds*readTime)
+		}
+	})
+}
+
 func TestAuditsTakeALargeBaseInTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, u := t.Context(), uniformBackup{pageEntries + 1, 2}

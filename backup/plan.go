@@ -133,7 +133,7 @@ func (v *Inventory) checkShards(
 	}
 	var outside []objectOf
 	position := -1
-	err := readInBatches(ctx, shards, checkShard, func(_ Shard, r result) error {
+	err := readInBatches(ctx, requestsAtOnce, shards, checkShard, func(_ Shard, r result) error {
 		position++
 		v.pages += r.pages
 		if r.err != nil {
@@ -158,16 +158,9 @@ func (v *Inventory) checkShards(
 
 // Present returns those of the shards whose objects are all there. s comes from Open or WithKey.
 func Present(ctx context.Context, s Storage, shards []Shard) (present []Shard, _ error) {
-	all := func(yield func(Shard, error) bool) {
-		for _, sh := range shards {
-			if !yield(sh, nil) {
-				return
-			}
-		}
-	}
 	lost := make(map[int]bool)
 	v := NewInventory(WithKey(s, "")) // it needs the stored sizes
-	err := v.checkShards(ctx, all, s.(*encrypted).keyID, func(File, Object) bool { return true }, func(shard int, err error) error {
+	err := v.checkShards(ctx, listed(shards), s.(*encrypted).keyID, func(File, Object) bool { return true }, func(shard int, err error) error {
 		if !errors.Is(err, ErrDamaged) {
 			return err
 		}

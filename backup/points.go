@@ -361,13 +361,18 @@ func verifyRounds(ctx context.Context, s Storage, m *Manifest, resp *pb.VerifyBa
 	}
 	done := resp.Archive
 	chain := Chain{Timeline: Timeline(done.Timeline), Round: done.Round, SHA256: done.Sha256, Encrypted: m.KeyID != ""}
+	check := func(f ChangeFile) (damage, failure error) {
+		return damageOf(ReadChanges(ctx, s, f, func(*feed.Event) error { return nil }))
+	}
 	err := chain.Follow(ctx, s, done.Last, func(r *Round) error {
-		for _, f := range r.filesFrom(done.FirstPoint) {
-			if err := ReadChanges(ctx, s, f, func(*feed.Event) error { return nil }); errors.Is(err, ErrDamaged) {
-				resp.Problems = append(resp.Problems, err.Error())
-			} else if err != nil {
-				return err
+		err := readInBatches(ctx, verifiedAtOnce(), listed(r.filesFrom(done.FirstPoint)), check, func(_ ChangeFile, damage error) error {
+			if damage != nil {
+				resp.Problems = append(resp.Problems, damage.Error())
 			}
+			return nil
+		})
+		if err != nil {
+			return err
 		}
 		done.Round, done.Sha256 = r.Number, r.SHA256
 		if time.Now().After(deadline) || len(resp.Problems) >= maxProblems {

@@ -245,7 +245,7 @@ func (g *Garbage) sweepData(ctx context.Context, id string, start, remove func(s
 // readLists reads the lists that name folders with possible garbage. It calls start for each such folder after its last list.
 func (g *Garbage) readLists(ctx context.Context, start func(dir string) error) error {
 	read := func(l sharedList) ([]File, error) { return l.read(ctx, WithKey(g.storage, l.keyID)) }
-	return readInBatches(ctx, g.listsInKeyOrder(ctx), read, func(l sharedList, files []File) error {
+	return readInBatches(ctx, requestsAtOnce, g.listsInKeyOrder(ctx), read, func(l sharedList, files []File) error {
 		for _, f := range files {
 			g.need(slices.DeleteFunc(f.objects(), func(o Object) bool { return !g.mayHaveGarbage(path.Dir(o.Path)) })...)
 		}

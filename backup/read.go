@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"runtime"
 	"slices"
 	"strings"
 	"time"
@@ -131,20 +132,25 @@ func VerifyFor(ctx context.Context, s Storage, req *pb.VerifyBackupRequest, isOw
 	return resp, verifyRounds(ctx, s, m, resp, deadline)
 }
 
+// verifiedAtOnce returns how many files are checked at a time. Each may keep a CPU busy, and a node needs the others for its requests.
+func verifiedAtOnce() int { return min(max(runtime.GOMAXPROCS(0)/2, 2), requestsAtOnce) }
+
+// damageOf separates the damage that a check has found from a failure of the check.
+func damageOf(err error) (damage, failure error) {
+	if errors.Is(err, ErrDamaged) {
+		return err, nil
+	}
+	return nil, err
+}
+
+// fileCheck checks one file, or reports the files that a damaged page or list hides.
+type fileCheck struct {
+	files int64
+	run   func() error
+}
+
 // verifyFiles checks the files from the one with the number first on, until the deadline. It counts all up to there in resp.NextFile.
 func verifyFiles(ctx context.Context, s Storage, m *Manifest, first uint32, resp *pb.VerifyBackupResponse, deadline time.Time) error {
-	finish := func(files int64, err error) error {
-		if errors.Is(err, ErrDamaged) {
-			resp.Problems = append(resp.Problems, err.Error())
-		} else if err != nil {
-			return err
-		}
-		resp.NextFile += uint32(files)
-		if time.Now().After(deadline) || len(resp.Problems) == maxProblems {
-			return errWalkEnds
-		}
-		return nil
-	}
 	skip := func(files int64) bool {
 		if int64(resp.NextFile)+files > int64(first) {
 			return false
@@ -152,18 +158,44 @@ func verifyFiles(ctx context.Context, s Storage, m *Manifest, first uint32, resp
 		resp.NextFile += uint32(files)
 		return true
 	}
-	return m.walk(ctx, s, Span{}, visitor{
-		skip: func(x Index) bool { return resp.NextFile < first && skip(x.Files) }, // a restore also reads a page without files
-		file: func(f File) error {
-			if skip(1) {
-				return nil
+	checks := func(yield func(fileCheck, error) bool) {
+		add := func(c fileCheck) error {
+			if !yield(c, nil) || time.Now().After(deadline) {
+				return errWalkEnds
 			}
-			return finish(1, verifyFile(ctx, WithKey(s, m.KeyID), f))
-		},
-		lost: func(x Index, err error) error {
-			return finish(x.Files, fmt.Errorf("%w, so %s cannot be found", err, base.Count(x.Files, "file")))
-		},
+			return nil
+		}
+		err := m.walk(ctx, s, Span{}, visitor{
+			skip: func(x Index) bool { return resp.NextFile < first && skip(x.Files) }, // a restore also reads a page without files
+			file: func(f File) error {
+				if skip(1) {
+					return nil
+				}
+				return add(fileCheck{1, func() error { return verifyFile(ctx, WithKey(s, m.KeyID), f) }})
+			},
+			lost: func(x Index, err error) error {
+				return add(fileCheck{x.Files, func() error { return fmt.Errorf("%w, so %s cannot be found", err, base.Count(x.Files, "file")) }})
+			},
+		})
+		if err != nil {
+			yield(fileCheck{}, err)
+		}
+	}
+	run := func(c fileCheck) (damage, failure error) { return damageOf(c.run()) }
+	err := readInBatches(ctx, verifiedAtOnce(), checks, run, func(c fileCheck, damage error) error {
+		if damage != nil {
+			resp.Problems = append(resp.Problems, damage.Error())
+		}
+		resp.NextFile += uint32(c.files)
+		if len(resp.Problems) == maxProblems {
+			return errWalkEnds
+		}
+		return nil
 	})
+	if errors.Is(err, errWalkEnds) {
+		return nil
+	}
+	return err
 }
 
 // AddWarning adds to the warning of a response those texts that it lacks.
