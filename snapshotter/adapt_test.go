@@ -58,6 +58,17 @@ func TestTheRateFollowsUrgencyAndStrain(t *testing.T) {
 	}
 }
 
+func TestEstimatesUseTheRateThatMovesWillReach(t *testing.T) {
+	p := newAdaptivePacer(t)
+	p.streams = 16
+	estimate := p.idleLimit()
+	p.expectAfter("a decommission", Rebalance, estimate>>20)
+	p.fixLimit(5 << 20)
+	if got := p.idleLimit(); got != 5<<20 {
+		t.Errorf("under a fixed limit of 5 MiB/s, the estimate is %d", got)
+	}
+}
+
 func TestALargeMachineUsesItsStreamsOnlyWhileItIsNotStrained(t *testing.T) {
 	p := newAdaptivePacer(t)
 	p.streams = 16

@@ -85,7 +85,7 @@ func (p *pacer) adapt(priority Priority) {
 	if a.share == nil || now-a.changed < adaptEvery {
 		return
 	}
-	kind, lowest, highest := governor.Move, uint64(DefaultBytesPerSecond/2), float64(p.streams)*fastStream
+	kind, lowest, highest := governor.Move, uint64(DefaultBytesPerSecond/2), float64(p.highestMoveRate())
 	if now < a.urgentUntil {
 		kind, lowest, highest = governor.Repair, DefaultBytesPerSecond, max(highest, 1<<30)
 	}
@@ -103,6 +103,18 @@ func (p *pacer) currentLimit() uint64 {
 	p.adaptation.Lock()
 	defer p.adaptation.Unlock()
 	return p.limitLocked(p.clock.Boot())
+}
+
+func (p *pacer) highestMoveRate() uint64 { return uint64(p.streams) * fastStream }
+
+// idleLimit returns the rate that moves reach on an idle node.
+func (p *pacer) idleLimit() uint64 {
+	p.adaptation.Lock()
+	defer p.adaptation.Unlock()
+	if p.adaptation.share == nil {
+		return p.limit.Load()
+	}
+	return p.highestMoveRate()
 }
 
 // slots returns how many streams may run at the current rate.

@@ -111,6 +111,10 @@ func (s *Service) SetLimits(send, receive uint64) (uint64, uint64) {
 	return s.send.currentLimit(), s.receive.currentLimit()
 }
 
+// MoveRate returns the bytes per second at which replicas move between idle nodes like this one. It is for estimates: an adaptive
+// limit is much lower until streams have raised it.
+func (s *Service) MoveRate() uint64 { return min(s.send.idleLimit(), s.receive.idleLimit()) }
+
 // Run sends and receives until ctx ends, which is no error. Then it ends every snapshot with ErrStopped, removes all
 // staging and joins all goroutines. A service runs once.
 func (s *Service) Run(ctx context.Context) error {

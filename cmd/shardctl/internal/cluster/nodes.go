@@ -260,7 +260,7 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 
 func decommissionText(node uint64, r *sharddv1.DecommissionNodeResponse, plan bool) string {
 	verb := render.Either(plan, "would move", "move")
-	took := render.Either(r.GetTookMs() > 0, "about "+render.Duration(render.Millis(r.GetTookMs())), "")
+	took := render.Either(r.GetTookMs() > 0, "about "+render.Duration(render.Millis(r.GetTookMs()))+" if the nodes are idle", "")
 	return cli.Fields("node", render.NodeName(node),
 		verb, fmt.Sprintf("%s, %d of them leaders, %s", base.Count(r.GetReplicas(), "replica"), r.GetLeaders(), cli.Bytes(r.GetBytes())),
 		"takes", took) + render.Section("obstacles", r.GetBlocked())

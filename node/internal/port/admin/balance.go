@@ -132,9 +132,8 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 			"cannot simulate %d added nodes; the limit is %d", len(req.AddNodes), maxAdded)
 	}
 	cfg := p.PlanConfig()
-	cfg.Off = 0                                  // simulate as if nothing were paused
-	send, receive := s.Snapshots.SetLimits(0, 0) // changes nothing
-	trial := plan.Trial{Rate: max(min(send, receive)/uint64(cfg.StoreSnapshots), 1)}
+	cfg.Off = 0 // simulate as if nothing were paused
+	trial := plan.Trial{Rate: max(s.Snapshots.MoveRate()/uint64(cfg.StoreSnapshots), 1)}
 	for _, text := range req.AddNodes {
 		labels, err := parseLabels(text)
 		if err != nil {

@@ -63,7 +63,8 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 	if c := drains.Commissions[node]; c == placement.Decommissioned || c == placement.Removed {
 		return nil, jobs.Refusal("shardctl nodes list shows the nodes", "%s is already %s", node, c)
 	}
-	if _, err := s.Policy.Current(ctx); err != nil {
+	policy, err := s.Policy.Current(ctx)
+	if err != nil {
 		return nil, err
 	}
 	nodes, err := s.DryRun.ReportedNodes(ctx)
@@ -87,7 +88,7 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 			}
 		}
 	})
-	resp.TookMs = s.moveTime(resp.Bytes, resp.Replicas)
+	resp.TookMs = s.moveTime(resp.Bytes, resp.Replicas, policy.PlanConfig().StoreSnapshots)
 	spec := placement.JobSpec{Kind: placement.JobDecommission, From: node, Asker: caller.Requester(ctx).Name()}
 	j, err := s.Jobs.Start(ctx, spec, dry)
 	if busy := new(placement.BusyError); dry && errors.As(err, &busy) { // a dry run lists the obstacle, and still shows the plan
@@ -106,13 +107,10 @@ func (s *Nodes) decommission(ctx context.Context, node base.StoreID, dry bool) (
 	return resp, nil
 }
 
-// moveTime estimates how many milliseconds replicas take to leave one node, given the rate limits of Raft snapshots.
-func (s *Nodes) moveTime(bytes uint64, replicas uint32) uint64 {
-	send, receive := s.Snapshots.SetLimits(0, 0) // changes nothing
-	rate := max(min(send, receive), 1)
-	// Each move also takes some configuration changes, and only a few moves run at a time.
-	const moveMs, atOnce = 2000, placement.DrainAtOnce
-	return bytes*1000/rate + uint64(replicas)*moveMs/atOnce
+// moveTime estimates how many milliseconds replicas take to leave one node of an idle cluster, if atOnce moves run at a time.
+func (s *Nodes) moveTime(bytes uint64, replicas uint32, atOnce int) uint64 {
+	const moveMs = 2000 // for the configuration changes of one move
+	return bytes*1000/s.Snapshots.MoveRate() + uint64(replicas)*moveMs/uint64(atOnce)
 }
 
 func (s *Nodes) RecommissionNode(ctx context.Context, req *pb.RecommissionNodeRequest) (*pb.RecommissionNodeResponse, error) {
