@@ -150,8 +150,8 @@ func TestEntriesThatAreLostUnnoticedAreSentAgain(t *testing.T) {
 		l.queue, l.queued = nil, 0
 	}
 	l.carryUntil("n3 has caught up", l.caughtUp)
-	// Entries that leave between a loss and its discovery are rejected, and have to be sent again too. They fill at most a window.
-	if limit := lost + leastFlowWindow + 10*thinTickBytes + backlogBytes; lost == 0 || l.sent > limit || l.repeated > 0 {
+	// Entries that leave between a loss and its discovery are rejected, and have to be sent again too.
+	if limit := lost + leastFlowWindow + backlogBytes; lost == 0 || l.sent > limit || l.repeated > 0 {
 		t.Errorf("%d bytes were lost and %d sent, want at most %d; n3 got %d that it had", lost, l.sent, limit, l.repeated)
 	}
 }
