@@ -2780,7 +2780,7 @@ type JobSpec struct {
 	Learner bool `protobuf:"varint,5,opt,name=learner,proto3" json:"learner,omitempty"`
 	// drain: move replicas away as well as leaderships.
 	Replicas bool `protobuf:"varint,6,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// verify: most bytes per second that each replica reads; 0 means the default.
+	// verify: most bytes per second that each node reads; 0 means no fixed limit.
 	BytesPerSecond uint64 `protobuf:"varint,7,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// split: routing keys at which to split. With shard_id 0 they may lie in any shards.
 	Keys [][]byte `protobuf:"bytes,8,rep,name=keys,proto3" json:"keys,omitempty"`
