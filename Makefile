@@ -3,7 +3,7 @@
 # One Go version builds the releases, tests them and measures them. Go downloads it if necessary.
 export GOTOOLCHAIN := $(shell cat tools/release/toolchain.txt)
 
-.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged-quick bench-large bench-release bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
+.PHONY: demo build test test-all test-race simulate replay test-console test-s3 test-etcd-programs test-etcd test-sdk test-e2e test-outside test-tools lint test-upgrades ci release release-check bench-micro bench-micro-baseline bench-scale bench-big bench-aged-quick bench-large bench-large-real bench-large-engine bench-release bench-atomic bench-keyspaces bench-growth bench-features bench-sdk bench-figures pgo
 
 # These four targets, and the binaries that the tests build, share their compiled packages. They leave out the tables for debuggers,
 # which take a sixth of the compiler's time. Stack traces and profiles do not need them.
@@ -120,8 +120,15 @@ bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a C
 bench-big: ## YCSB A and C on eight times the memory, beside etcd; needs the right to create cgroups; about 12 minutes and 25 GiB of disk
 	cd bench/peers && go run . big $(ARGS)
 
-bench-large: ## a random load of a store scaled down from 1 TiB, fast writes to a follower, and many Raft snapshots; about 3 minutes
-	go test ./engine -run NONE -bench 'TerabyteLoad|FastFollower|ManySnapshots' -benchtime 1x -timeout 2h $(ARGS)
+bench-large: ## the life of a cluster scaled down from 256 GiB a node (ARGS='-rehearsal.gib 1024' for more), and the simulated times of 30 nodes of 4 TiB; about 5 minutes
+	go test -count 1 -timeout 1h -v ./bench/figures -run TestRehearsal -rehearsal.gib 256 $(ARGS)
+	go test -count 1 -v -run FourTerabytes ./placement/internal/sim ./placement/jobs
+
+bench-large-real: ## that life with three processes of 10 GB each (ARGS='-life.gb 1.2' for less); needs about 65 GB of disk
+	SHARDD_E2E=figures go test -count 1 -timeout 2h -v ./bench/figures -run TestFiguresOfALife $(ARGS)
+
+bench-large-engine: ## a random load of one store scaled down from 1 TiB, and fast writes to a follower; about 3 minutes
+	go test ./engine -run NONE -bench 'TerabyteLoad|FastFollower' -benchtime 1x -timeout 2h $(ARGS)
 
 RELEASE = $(shell head -n 1 api/released.txt)
 

@@ -16,7 +16,6 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -66,8 +65,6 @@ func BenchmarkAgedStore(b *testing.B) {
 			o.FS.SetFree(*agedFree * 1e9 / uint64(shrink))
 			s := newYCSBStore(b, o, int(*agedGB*1e9/shrink)/valueBytes, valueBytes)
 			defer mustClose(b, s.e)
-			s.e.blobDepth.Max = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes*shrink).Max
-			s.e.reclaimer.MostBlobDepth = s.e.blobDepth.Max
 			s.settle = s.awaitJobs
 			fmt.Printf("\n%-12s %9s %9s %12s %9s %11s %6s\n", "", "reads/op", "read B/op", "written B/op", "CPU us/op", "most/live", "files")
 			phase := func(name string, n int, op func(i int)) {

@@ -13,15 +13,12 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"go.etcd.io/etcd/raft/v3/raftpb"
 
-	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/test/testutil"
-	"github.com/shardd/shardd/internal/wire"
 )
 
 var (
@@ -117,8 +114,6 @@ func medianLoad(loads []loadResult) (m loadResult) {
 func runLoad(b *testing.B, o Options, total int64) (r loadResult) {
 	defer os.RemoveAll(o.Dir)
 	e := mustOpen(b, o)
-	// The memory that a scan needs for each blob file does not shrink, so the cap is that of the full size.
-	e.blobDepth.Max = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes*o.shrink).Max
 	rng, values := rand.New(rand.NewPCG(1, 2)), noise(1, 8<<20)
 	const keyBytes, batchBytes = 17, 8 << 10
 	batch, key := e.NewBatch(), make([]byte, 0, keyBytes)
@@ -194,42 +189,6 @@ func BenchmarkFastFollower(b *testing.B) {
 			mib := float64(f.written) / (1 << 20)
 			b.ReportMetric(mib/time.Since(start).Seconds(), "MiB/s")
 			b.ReportMetric((processorTime(b)-cpu).Seconds()*1000/mib, "cpu-ms/MiB")
-			b.ReportMetric(testutil.Value(b, e.metrics.wal.SpilledBytes)/float64(f.written), "spilled/written")
-		})
-	}
-}
-
-// BenchmarkManySnapshots installs 100 snapshots of new replicas, and writes to another shard between them. It compares a flush
-// before each installation with the flushes that the engine finds necessary. Run it with -benchtime 1x.
-func BenchmarkManySnapshots(b *testing.B) {
-	const snapshots = 100
-	for _, name := range []string{"always-flush", "when-needed"} {
-		b.Run(name, func(b *testing.B) {
-			src, e := newEngine(b), mustOpen(b, Options{Dir: b.TempDir(), ReserveBytes: -1, noUpkeep: true, batchInstall: -1})
-			defer mustClose(b, e)
-			if name == "always-flush" {
-				e.ingester.Prepare = func([]wire.Span, []base.ShardID) error { return e.checkpoints.FlushAll() }
-			}
-			f, flushes := newFollower(b, e, 4<<10), e.db.Metrics().Flush.Count
-			for i := range snapshots {
-				lo := fmt.Sprintf("z%03d", i)
-				d := testDesc(base.ShardID(100+i), lo, lo+"z")
-				commit(b, src, false, func(batch *Batch) {
-					batch.CreateReplica(d, 1, 1, nil)
-					for row := range 100 {
-						batch.Put(dataKey(lo, row), ValueHeader{Version: 1}, userValue(row))
-					}
-				})
-				v := mustView(b, src, d.Shard)
-				hard := raftpb.HardState{Term: 9}
-				commit(b, e, true, func(batch *Batch) { batch.CreateUninitialised(d.Shard, 3, hard) })
-				staged := mustStage(b, e, metaOf(v), allChunks(b, v, sized(1<<20)))
-				closeView(b, v)
-				f.write(256)
-				mustInstall(b, e, Install{Staging: staged, IDs: IDRecord{ReplicaID: 3, NextReplicaID: 4}, Hard: hard})
-			}
-			b.ReportMetric(float64(e.db.Metrics().Flush.Count-flushes), "flushes")
-			b.ReportMetric(testutil.Value(b, e.metrics.installSeconds)*1000/snapshots, "ms/install")
 			b.ReportMetric(testutil.Value(b, e.metrics.wal.SpilledBytes)/float64(f.written), "spilled/written")
 		})
 	}

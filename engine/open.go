@@ -53,6 +53,7 @@ func Open(o Options) (*Engine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
+	o = o.shrunk()
 	wanted := o.withDefaults().MemTableBytes
 	o = o.fitToDisk().withDefaults()
 	keys, err := o.readKeys()
@@ -123,7 +124,7 @@ func assemble(o Options, keys keyfile.Ring) *Engine {
 		Governor: o.Governor, Pause: e.writePauses(),
 	})
 	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)
-	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes)
+	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes*o.shrink) // blocks do not shrink
 	e.sizes = newSizes(o, e.blobDepth)
 	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, storeFollower{e.sizes, e})
 	e.space = space.NewMonitor(space.Config{

@@ -168,6 +168,22 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
+// shrunk applies the factor of NewShrunkFS to the sizes that o gives. Rows and blocks keep their sizes.
+func (o Options) shrunk() Options {
+	factor := o.FS.Shrinkage()
+	if factor == 1 {
+		return o
+	}
+	for _, size := range []*int64{
+		&o.CacheBytes, &o.MaxCacheBytes, &o.RowCacheBytes, &o.MemTableBytes, &o.MaxMemTableBytes, &o.EntryCacheBytes, &o.StagingBytes,
+	} {
+		*size /= factor
+	}
+	o.shrink, o.batchInstall = factor, snapshot.DefaultBatchBytes/int(factor)
+	o.segmentBytes = 128 << 10 // half of such a memtable would hold only a few rows
+	return o
+}
+
 // Compression is how hard tables are compressed.
 type Compression string
 

@@ -108,6 +108,9 @@ type FS = storefs.FS
 // NewMemFS returns an empty in-memory file system that tracks which bytes and names have been synced.
 func NewMemFS() *FS { return storefs.NewMemFS() }
 
+// NewShrunkFS returns an empty in-memory file system whose stores divide their sizes by factor. It cannot lose power.
+func NewShrunkFS(factor int64) *FS { return storefs.NewShrunkFS(factor) }
+
 // FreeUnknown is the argument with which FS.SetFree removes its override.
 const FreeUnknown = storefs.FreeUnknown
 

@@ -111,7 +111,7 @@ func (m *member) wireStore() (err error) {
 		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes, Received: n.intake.Received,
 		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Governor: n.governor, Strained: strained, Source: m.snapshotSource,
 		MaxSending: streams, MaxReceiving: streams, ReserveBytes: uint64(s.StagingBytes),
-		Clock: m.clock, Logger: log, Registerer: n.reg,
+		SmallBytes: snapshotter.DefaultSmallBytes / int(n.cfg.FS.Shrinkage()), Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	if err != nil {
 		return fmt.Errorf("start snapshots: %w", err)
@@ -184,7 +184,7 @@ func (m *member) storeConfig() shard.Config {
 		Compaction: shard.Compaction{
 			Factor: uint64(s.LogFactor), MinBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),
 			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes), DownAfter: s.DownAfter,
-		},
+		}.Shrunk(n.cfg.FS.Shrinkage()),
 
 		Flaws: m.flawsOf, MayLead: func(id base.StoreID) bool { return m.flawsOf(id) == 0 },
 		OnLeader: calls.onLeader, OnVerify: calls.onVerify, OnMissingTables: calls.onMissingTables,

@@ -59,6 +59,15 @@ func (c Compaction) withDefaults() Compaction {
 	return c
 }
 
+// Shrunk returns the limits for a store that a test has scaled down by a factor; see engine.NewShrunkFS.
+func (c Compaction) Shrunk(factor int64) Compaction {
+	c = c.withDefaults()
+	for _, size := range []*uint64{&c.MinBytes, &c.ShardCapBytes, &c.StoreCapBytes, &c.SpareBytes, &c.SurplusBytes} {
+		*size /= uint64(factor)
+	}
+	return c
+}
+
 // logCompactor truncates the logs of a worker's replicas. It belongs to the worker's passes.
 type logCompactor struct {
 	w *worker

@@ -6,7 +6,7 @@
 //	figures  the published size, one measurement at a time
 //	short    a smoke run at the smallest size, in parallel; it checks no speed
 //
-// Without SHARDD_E2E, only the tests named TestGrowth* run, which count costs in virtual time.
+// Without SHARDD_E2E, only TestRehearsal and the tests named TestGrowth* run, which count costs in virtual time.
 //
 // The tests log their figures. bench/publish sets two more variables, both to absolute paths:
 //

@@ -24,6 +24,8 @@ type FS struct {
 	hook  atomic.Pointer[func()] // set by tests: see StepHook
 	free  atomic.Uint64          // SetFree's bytes plus one; 0 if not set
 
+	shrink int64 // see NewShrunkFS
+
 	capacity  atomic.Uint64         // see SetCapacity
 	failOpens atomic.Pointer[error] // see FailOpens
 	logDelay  atomic.Int64          // DelayLogSyncs's duration
@@ -59,13 +61,30 @@ func NewMemFS() *FS {
 	return &FS{inner: mem, mem: mem}
 }
 
+// NewShrunkFS returns an empty file system in memory whose stores are scaled down: they divide their sizes of memtables, caches, tables
+// and Raft logs by factor. A small store then has as many files, levels and flushes as one that is so many times larger.
+//
+// It cannot lose power, because each sync would have to copy a large manifest or directory.
+func NewShrunkFS(factor int64) *FS {
+	mem := vfs.NewMem()
+	return &FS{inner: mem, mem: mem, shrink: factor}
+}
+
+// Shrinkage returns the factor of NewShrunkFS, or 1. f may be nil.
+func (f *FS) Shrinkage() int64 {
+	if f == nil {
+		return 1
+	}
+	return max(f.shrink, 1)
+}
+
 // Wrap returns an FS on top of one of Pebble's file systems.
 func Wrap(inner vfs.FS) *FS { return &FS{inner: inner} }
 
 // Raw returns the underlying file system, which has no guard, no encryption and no injected faults.
 func Raw(f *FS) vfs.FS { return f.inner }
 
-// InMemory reports whether f comes from NewMemFS. f may be nil.
+// InMemory reports whether f comes from NewMemFS or NewShrunkFS. f may be nil.
 func InMemory(f *FS) bool { return f != nil && f.mem != nil }
 
 // Usage returns the free and total bytes of the file system. If they are not known, free is math.MaxUint64 and total is 0.

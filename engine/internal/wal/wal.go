@@ -201,7 +201,10 @@ func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 	return f.end(), before < w.writeBehind() && len(f.buf) >= w.writeBehind(), nil
 }
 
-func (w *Log) writeBehind() int { return min(writeBehind, w.cfg.SegmentBytes/4) }
+// writeBehind must not exceed the unwritten bytes at which commits wait, or they would wait for a write that nobody has requested.
+func (w *Log) writeBehind() int {
+	return min(writeBehind, w.cfg.SegmentBytes/4, int(w.cfg.MemTableBytes))
+}
 
 // grow returns the frame's buffer with room for n more bytes and the padding.
 func (f *frame) grow(n int) []byte {
