@@ -18,11 +18,14 @@ import (
 
 func TestOnlySeveralPiecesAreScatteredAndOnlyOnceTheIndexHasThem(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		all := wire.UserSpan(nil, nil) // its bounds need no split
+		spans := []wire.Span{wire.UserSpan(nil, []byte("m")), wire.UserSpan([]byte("m"), nil)}
 		for pieces, want := range []int{0, 0, 1} {
-			lookups, scatters := 0, 0
+			lookups, scatters := 0, 0 // lookups of the second piece, which reaches the index late
 			s := &Service{retries: prometheus.NewCounter(prometheus.CounterOpts{})}
-			s.cfg.Locate = func(context.Context, []byte) (*base.Descriptor, error) {
+			s.cfg.Locate = func(_ context.Context, key []byte) (*base.Descriptor, error) {
+				if spans[0].Contains(key) {
+					return &base.Descriptor{}, nil
+				}
 				if lookups++; lookups < 3 {
 					return nil, errors.New("the index has no such shard")
 				}
@@ -34,10 +37,9 @@ func TestOnlySeveralPiecesAreScatteredAndOnlyOnceTheIndexHasThem(t *testing.T) {
 				}
 				return nil
 			}
-			j := &job{Service: s, plan: &plan{target: all}, meter: longjob.NewProgress(&pb.RestoreResponse{}), log: slog.New(slog.DiscardHandler)}
-			for range pieces {
-				j.pieces = append(j.pieces, all)
-			}
+			j := &job{Service: s, plan: &plan{}, meter: longjob.NewProgress(&pb.RestoreResponse{}), log: slog.New(slog.DiscardHandler)}
+			j.pieces = spans[:pieces]
+			j.rules = func([]byte) ([]byte, uint64) { return nil, 0 } // they allow no split
 			if testutil.Must(t, j.presplit(t.Context())); scatters != want {
 				t.Errorf("%d pieces were scattered %d times, want %d", pieces, scatters, want)
 			}

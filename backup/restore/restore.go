@@ -494,10 +494,15 @@ func (j *job) presplit(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, retryTimeout+time.Duration(len(j.pieces))*time.Second)
 	defer cancel()
-	// The index of shards lags behind the splits. Scatter fails while it has no shard at the start of the target.
+	// The index of shards lags behind the splits. A scatter would spread only the shards that it already has.
+	unseen := j.pieces
 	err := j.retry(ctx, func() error {
-		_, err := j.cfg.Locate(ctx, j.target.Start)
-		return err
+		for ; len(unseen) > 0; unseen = unseen[1:] {
+			if _, err := j.cfg.Locate(ctx, unseen[0].Start); err != nil {
+				return err
+			}
+		}
+		return nil
 	})
 	if err == nil {
 		err = j.cfg.Scatter(ctx, j.target)
