@@ -221,9 +221,7 @@ func (m *member) wireShardOps() {
 			Bytes: n.metrics.verified,
 		}),
 	}
-	m.merges = &shardops.Merger{
-		Shards: m.shards, Store: m.store, Dir: m.dir, Gate: m.gate, Background: &m.background, Tick: s.Tick, Logger: m.log,
-	}
+	m.merges = &shardops.Merger{Shards: m.shards, Store: m.store, Dir: m.dir, Background: &m.background, Tick: s.Tick, Logger: m.log}
 	m.orphans = &shardops.Orphans{
 		Shards: m.shards, Peers: m.peers, Store: m.store, Meta: m.meta, Dir: m.dir, ReportInterval: s.ReportInterval,
 		LivePeers: m.reachability.LivePeers,
@@ -236,7 +234,7 @@ func (m *member) wireJobs() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
-		SnapshotSendBytes: s.SnapshotSendBytes, SnapshotStreams: n.memory.snapshotStreams(runtime.GOMAXPROCS(0)), Gate: m.gate,
+		SnapshotSendBytes: s.SnapshotSendBytes, SnapshotStreams: n.memory.snapshotStreams(runtime.GOMAXPROCS(0)),
 	})
 	m.rules.Members = func(ctx context.Context) ([]plan.Member, error) { return m.reports.Staying(ctx, &m.jobs.Drains) }
 	m.rules.MetaRoom = func(cfg plan.Config) control.MetaRoom { return m.plan.MetaRoom(m.meta.Desc(), cfg) }

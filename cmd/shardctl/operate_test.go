@@ -119,21 +119,6 @@ func TestShrinkAlsoRemovesANodeThatJoinsMeanwhile(t *testing.T) {
 	})
 }
 
-func TestShardsWithLearnersMerge(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		o := grow(t, 3, "--split m")
-		o.run(0, "", "put a 1")
-		o.run(0, "", "put x 2")
-		o.run(0, "done", "shards add-replica s2 --to n2 --learner --wait")
-		o.run(0, "done", "shards add-replica s3 --to n3 --learner --wait")
-		o.run(0, "done", "shards merge s2 --wait")
-		o.await(0, `s2 first \.\. last `, "shards list")
-		o.run(0, "", "put y 3")
-		o.run(0, "", "verify --shard s2 --wait") // the learner has the same rows
-		o.run(0, "2", "get x")
-	})
-}
-
 // A dry run fails where its job is refused or fails at once. It only lists what the job would wait for.
 func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
@@ -151,7 +136,8 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 		for _, shard := range []string{"s2", "s3"} {
 			o.run(0, "done", "shards add-replica "+shard+" --to n2 --learner --wait")
 		}
-		o.run(0, "not started", "shards merge s2 --dry-run")
+		o.run(cli.ExitConflict, `"blocked".*s2 has a learner on n2`, "shards merge s2 --dry-run -o json")
+		o.run(cli.ExitFailed, "voters only", "shards merge s2 --wait")
 
 		o.run(0, "job j", "nodes drain n1") // it waits, since n1 has the only voters
 		o.run(cli.ExitConflict, "n1 is busy with job", "nodes drain n1 --replicas --dry-run")

@@ -48,7 +48,7 @@ const (
 	// restore, and the record of a standby has a stage. Shards apply stamped puts, and check up to 100,000 rows of a transaction.
 	// The results of reads on a standby have a flag, and clients may read the row of its step.
 	V8 Version = 8
-	// V9 means that a backup may keep its shards in pages, and the files of a shard in a list and a folder of their own. Merges allow learners.
+	// V9 means that a backup may keep its shards in pages, and the files of a shard in a list and a folder of their own.
 	V9 Version = 9
 
 	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous

@@ -433,12 +433,8 @@ func (v *ClusterView) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trac
 		return false
 	}
 	for _, p := range sh.Listed() {
-		if p.Role == base.RoleLearner && cfg.NoLearnerMerges {
-			tr.notef("merge", "the replica on %s is a learner, so the merge waits until the upgrade is final", p.Store)
-			return false
-		}
-		if p.Role != base.RoleVoter && p.Role != base.RoleLearner || p.Flags != 0 || !v.stores[p.Store].alive {
-			tr.notef("merge", "the replica on %s is not healthy, or is changing its role", p.Store)
+		if p.Role != base.RoleVoter || p.Flags != 0 || !v.stores[p.Store].alive {
+			tr.notef("merge", "the replica on %s is not a healthy voter", p.Store)
 			return false
 		}
 	}

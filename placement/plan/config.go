@@ -50,8 +50,6 @@ type Config struct {
 	// MergeAge is how long the ranges of both shards must be unchanged before a merge (10 min). MergeColdFor is how long
 	// both must have had little load (5 min).
 	MergeAge, MergeColdFor time.Duration
-	// NoLearnerMerges keeps shards with learners apart, because the cluster version does not allow their merge yet.
-	NoLearnerMerges bool
 
 	// SnapshotRate is the lowest speed of a snapshot that the planner expects, in bytes per second (4 MiB). Deadlines of
 	// operators follow from it.

@@ -477,8 +477,8 @@ func (r *round) merge(l *Shard, tr *trace) {
 		return
 	}
 	r.propose(Operator{
-		Kind: OpMove, Shard: mover.ID, From: from, To: to.ID, Learner: mover.ListedOn(from).Role == base.RoleLearner,
-		Priority: Shape, joins: stays.ID, Reason: fmt.Sprintf("a merge needs the replicas on the same nodes as %s", stays.ID),
+		Kind: OpMove, Shard: mover.ID, From: from, To: to.ID, Priority: Shape, joins: stays.ID,
+		Reason: fmt.Sprintf("a merge needs the replicas on the same nodes as %s", stays.ID),
 	}, nil)
 }
 

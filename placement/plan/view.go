@@ -65,7 +65,6 @@ type thresholds struct {
 	splitCPU                  uint64
 	mergeAge, mergeColdFor    time.Duration
 	settle                    time.Duration
-	noLearnerMerges           bool
 }
 
 // NewClusterView returns an empty view.
@@ -341,7 +340,7 @@ func (v *ClusterView) setLimits(cfg *Config) {
 	l := thresholds{
 		splitSize: cfg.SplitBytes, mergeSize: cfg.MergeBytes,
 		splitRequests: cfg.SplitRequests, splitBytes: cfg.SplitByteRate, splitCPU: cfg.SplitCPUMicros,
-		mergeAge: cfg.MergeAge, mergeColdFor: cfg.MergeColdFor, settle: cfg.Settle, noLearnerMerges: cfg.NoLearnerMerges,
+		mergeAge: cfg.MergeAge, mergeColdFor: cfg.MergeColdFor, settle: cfg.Settle,
 	}
 	rules := cfg.Rules
 	if sameUniform(rules, v.rules) {

@@ -36,7 +36,7 @@ func DecideFreeze(
 	case f.Epoch != d.Epoch:
 		return next, fmt.Errorf("the request is for epoch %s, but the shard is at epoch %s", f.Epoch, d.Epoch)
 	}
-	if err := notJoint(d); err != nil {
+	if err := allVoters(d); err != nil {
 		return next, err
 	}
 	next = *st
@@ -138,10 +138,7 @@ func decidable(d *base.Descriptor, st *engine.AppliedState, id uint64, epoch bas
 }
 
 // Mergeable returns why two shards cannot be merged as they are, or nil. They must be neighbours in one key space, on
-// the same stores, and not in a joint configuration. The merged shard has the roles of the left one.
-//
-// Release 0.7.0 refuses learners too, so a merge with learners must not be proposed below cluster version 9. Its logs hold no such
-// entry that is accepted now: a leader makes these checks before it proposes, and the entry names the epoch that it has checked.
+// the same stores, and have only voters.
 func Mergeable(left, right *base.Descriptor) error {
 	switch {
 	case left.Shard == right.Shard || left.Shard == base.MetaShard || right.Shard == base.MetaShard:
@@ -151,7 +148,7 @@ func Mergeable(left, right *base.Descriptor) error {
 	case len(left.Replicas) != len(right.Replicas):
 		return fmt.Errorf("%s and %s are not on the same stores", left, right)
 	}
-	if err := errors.Join(notJoint(left), notJoint(right)); err != nil {
+	if err := errors.Join(allVoters(left), allVoters(right)); err != nil {
 		return err
 	}
 	for _, rep := range left.Replicas {
@@ -162,10 +159,10 @@ func Mergeable(left, right *base.Descriptor) error {
 	return nil
 }
 
-func notJoint(d *base.Descriptor) error {
+func allVoters(d *base.Descriptor) error {
 	for _, rep := range d.Replicas {
-		if rep.Role != base.RoleVoter && rep.Role != base.RoleLearner {
-			return fmt.Errorf("%s: replica %s is %s, so a merge must wait for the change of replicas", d.Shard, rep.Replica, rep.Role)
+		if rep.Role != base.RoleVoter {
+			return fmt.Errorf("%s: replica %s is %s, but a merge needs voters only", d.Shard, rep.Replica, rep.Role)
 		}
 	}
 	return nil

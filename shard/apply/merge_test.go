@@ -50,7 +50,7 @@ func TestFreezeAndThawAreDecidedByTheStateAlone(t *testing.T) {
 		{"other version", func(_ *base.Descriptor, _ *engine.AppliedState, f *wire.Freeze) { f.Epoch.Version-- }, false},
 		{"a learner", func(d *base.Descriptor, _ *engine.AppliedState, _ *wire.Freeze) {
 			d.Replicas[1].Role = base.RoleLearner
-		}, true},
+		}, false},
 		{"joint", func(d *base.Descriptor, _ *engine.AppliedState, _ *wire.Freeze) {
 			d.Replicas[2].Role = base.RoleOutgoing
 		}, false},
@@ -110,9 +110,9 @@ func TestCommitAndAbortAreDecidedByTheLeftLogAlone(t *testing.T) {
 		}, false, true},
 		{"meta", func(_ *left, c *wire.CommitMerge) { c.Right.Shard = base.MetaShard }, false, true},
 		{"itself", func(_ *left, c *wire.CommitMerge) { c.Right.Shard = 7 }, false, true},
-		{"joint on the left", func(l *left, _ *wire.CommitMerge) { l.d.Replicas[0].Role = base.RoleIncoming }, false, true},
-		{"joint on the right", func(_ *left, c *wire.CommitMerge) {
-			c.Right.Replicas[0].Role = base.RoleIncoming
+		{"a learner on the left", func(l *left, _ *wire.CommitMerge) { l.d.Replicas[0].Role = base.RoleLearner }, false, true},
+		{"a learner on the right", func(_ *left, c *wire.CommitMerge) {
+			c.Right.Replicas[0].Role = base.RoleLearner
 		}, false, true},
 		{"other stores", func(_ *left, c *wire.CommitMerge) { c.Right.Replicas[0].Store = 4 }, false, true},
 		{"fewer stores", func(_ *left, c *wire.CommitMerge) { c.Right.Replicas = c.Right.Replicas[1:] }, false, true},

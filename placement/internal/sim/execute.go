@@ -449,8 +449,8 @@ func (c *Cluster) merge(l *shard, r *runningOperator) (bool, string) {
 		switch {
 		case o == nil:
 			return false, "the shards are on different nodes"
-		case max(o.Role, l.desc.Replicas[i].Role) > base.RoleLearner:
-			return false, "a shard is in a joint configuration"
+		case o.Role != base.RoleVoter || l.desc.Replicas[i].Role != base.RoleVoter:
+			return false, "not all replicas are voters"
 		case !c.healthy(l, &l.desc.Replicas[i]) || !c.healthy(right, o):
 			return false, ""
 		}

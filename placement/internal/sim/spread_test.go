@@ -184,27 +184,6 @@ func TestNoChangeWorsensTheSpreadWhileABetterTargetExists(t *testing.T) {
 	})
 }
 
-func TestShardsWithLearnersMergeOnceTheClusterVersionAllowsIt(t *testing.T) {
-	const nodes, shards = 6, 12
-	z := &zoned{t: t, Cluster: New(plan.Config{NoLearnerMerges: true}, Options{NoDigests: true})}
-	for range nodes {
-		z.AddNode(nil, 1<<40)
-	}
-	ids := z.Nodes()
-	z.AddShards(shards, 1<<20, func(i int) []base.StoreID { return []base.StoreID{ids[i%nodes], ids[(i+1)%nodes], ids[(i+2)%nodes]} })
-	z.setRules("defaults: {learners: 1}")
-	z.Run(30 * time.Minute)
-	if got := z.Shards(); got != shards+1 {
-		t.Fatalf("during the upgrade, %d shards became %d", shards+1, got)
-	}
-	z.cfg.NoLearnerMerges = false
-	z.Run(2 * time.Hour)
-	z.mustComply()
-	if got := z.Shards(); got != 2 || len(z.Faults()) > 0 {
-		t.Errorf("%d shards are left, want one and the meta shard; faults: %q", got, z.Faults())
-	}
-}
-
 // randomGroups returns a rule whose voters and learners compete for the nodes of four pools.
 func randomGroups(rng *rand.Rand) string {
 	voters, learners := 1+2*rng.IntN(3), rng.IntN(4)

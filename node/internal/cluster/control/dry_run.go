@@ -154,23 +154,24 @@ func withoutQuorum(shards []*base.Descriptor, nodes nodeStatuses) []string {
 	return []string{"no quorum: " + lost.String() + "; start the nodes that are down, or see docs/runbooks/quorum-loss.md"}
 }
 
-// mergeObstacles checks the learners of both shards, and that every node of the left shard is up to confirm the merge.
+// mergeObstacles checks that both shards have voters only, and that every node of the left shard is up to confirm the merge.
 func (dry *DryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes nodeStatuses) (out obstacles, err error) {
 	// A job that holds one of the shards is the driver's, or the plan would have been refused. A merge cancels that job, and
 	// the learner of a cancelled move is removed.
-	busy := dry.Dir.Busy(ctx, j) != nil
+	learners := &out.fatal
+	if dry.Dir.Busy(ctx, j) != nil {
+		learners = &out.transient
+	}
 	for _, id := range []base.ShardID{j.Spec.Shard, j.Spec.Right} {
 		now, err := dry.Ops.Status(ctx, id)
 		if err != nil {
 			return obstacles{}, err
 		}
-		if err := dry.Cluster.Merger.CheckRoles(now.Desc); err != nil && busy {
-			out.transient = append(out.transient, err.Error())
-		} else if err != nil {
-			out.fatal = append(out.fatal, err.Error())
-		}
 		for _, r := range now.Desc.Replicas {
-			if id == j.Spec.Shard && !nodes[r.Store].Alive {
+			switch {
+			case r.Role == base.RoleLearner:
+				*learners = append(*learners, fmt.Sprintf("%s has a learner on %s: promote or remove it", id, r.Store))
+			case id == j.Spec.Shard && !nodes[r.Store].Alive:
 				out.transient = append(out.transient, fmt.Sprintf(
 					"%s has a replica on %s, which is down: start it, or move the replica", id, r.Store))
 			}

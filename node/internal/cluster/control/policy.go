@@ -9,7 +9,6 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
@@ -35,7 +34,6 @@ type NodeSettings struct {
 	// SnapshotStreams is how many Raft snapshots this node sends at a time. The driver assumes that of all nodes. A smaller node
 	// queues the rest.
 	SnapshotStreams int
-	Gate            *clusterversion.Gate
 }
 
 // Policy is an immutable copy of the balance settings and the placement rules of the cluster.
@@ -263,8 +261,6 @@ func (p *Policy) PlanConfig() plan.Config {
 		SplitRequests: uint64(l.SplitRequests), SplitByteRate: uint64(neverIfNegative(own.RequestBytes)),
 		SplitCPUMicros: uint64(neverIfNegative(own.CPUMicros)), MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, Off: p.pausedParts(),
 		SnapshotRate: max(cmp.Or(p.node.SnapshotSendBytes, defaults.SnapshotRate)/sharing, 1<<20),
-
-		NoLearnerMerges: !p.node.Gate.Allows(clusterversion.V9),
 	}
 	cfg = cfg.WithDefaults()
 	cfg.AliveFor = min(cfg.AliveFor, cfg.DownAfter)

@@ -14,7 +14,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -64,7 +63,6 @@ type Merger struct {
 	Shards     *Client
 	Store      mergingStore
 	Dir        *placement.Directory
-	Gate       *clusterversion.Gate
 	Background *cluster.Background // runs the calls of AskMerge
 	Tick       time.Duration       // of Raft
 	Logger     *slog.Logger
@@ -87,23 +85,12 @@ func (mg *Merger) Merge(ctx context.Context, left, right base.ShardID, note func
 	if err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(apply.Mergeable(l.Desc, r.Desc), mg.CheckRoles(l.Desc), mg.CheckRoles(r.Desc)); err != nil {
+	if err := apply.Mergeable(l.Desc, r.Desc); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
 	q := shard.MergeOutcomeRequest{ID: id, Left: left, Epoch: l.Desc.Epoch, Right: right, Start: string(r.Desc.Start)}
 	a := &mergeAttempt{shards: mg.Shards, q: q, note: note, confirmTimeout: confirmTicks * mg.Tick}
 	return a.run(ctx, r.Desc)
-}
-
-// CheckRoles returns an error if a shard has a learner while some nodes may refuse to apply its merge.
-func (mg *Merger) CheckRoles(d *base.Descriptor) error {
-	for _, r := range d.Replicas {
-		if r.Role == base.RoleLearner && !mg.Gate.Allows(clusterversion.V9) {
-			return fmt.Errorf("%s has a learner on %s: promote or remove it, or finalize the upgrade to cluster version %s",
-				d.Shard, r.Store, clusterversion.V9)
-		}
-	}
-	return nil
 }
 
 // mergeAttempt runs the phases of one attempt that follow the look phase.

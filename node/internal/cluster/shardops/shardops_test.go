@@ -9,20 +9,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/shard"
 )
-
-func TestALearnerIsMergedOnlyIfAllNodesCanApplyThat(t *testing.T) {
-	d := &base.Descriptor{Shard: 2, Replicas: []base.ReplicaDesc{{Store: 1, Role: base.RoleVoter}, {Store: 2, Role: base.RoleLearner}}}
-	mg := &Merger{Gate: clusterversion.NewGate(clusterversion.V8)}
-	for _, v := range []clusterversion.Version{clusterversion.V8, clusterversion.V9} {
-		mg.Gate.Raise(v)
-		if err := mg.CheckRoles(d); (err == nil) != (v == clusterversion.V9) {
-			t.Errorf("at cluster version %s: %v", v, err)
-		}
-	}
-}
 
 func TestAnOrphanWithoutProofStays(t *testing.T) {
 	o := shard.Orphan{Shard: 2, Replica: 3}
