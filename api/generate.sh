@@ -2,13 +2,13 @@
 # Regenerates the committed Go code of every .proto in this folder, and of etcd's protocol.
 set -euo pipefail
 cd "$(dirname "$0")"
-go tool -modfile=../tools/go.mod buf lint
-go tool -modfile=../tools/go.mod buf generate
+./buf.sh lint
+./buf.sh generate
 
 # etcd_protocol PLUGIN PATH [OPTION] runs one plugin on a part of etcd's protocol. The package comment there says why they are separate.
 etcd_protocol() {
   local source=../internal/etcd/protocol/proto
-  go tool -modfile=../tools/go.mod buf generate "$source" --path "$source/$2" --template '{"version": "v2", "plugins": [{
+  ./buf.sh generate "$source" --path "$source/$2" --template '{"version": "v2", "plugins": [{
     "local": ["go", "tool", "-modfile=../tools/go.mod", "'"$1"'"], "out": "..", "opt": "module=github.com/shardd/shardd'"${3:+,$3}"'"}]}'
 }
 etcd_protocol protoc-gen-go shardd

@@ -7,7 +7,7 @@ cd "$sdk"
 protos=$(mktemp -d)
 trap 'rm -r "$protos"' EXIT
 cp ../api/shardd/v1/{calls,kv,watch}.proto status.proto "$protos"
-buf() { go tool -modfile=../tools/go.mod buf "$@"; }
+buf() { ../api/buf.sh "$@"; }
 
 # Without the comments, the results change only when a message does.
 buf build "$protos" --exclude-source-info --as-file-descriptor-set --output python/src/shardd/api.binpb
