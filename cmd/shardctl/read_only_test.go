@@ -21,7 +21,7 @@ import (
 var showing = []string{
 	"access explain ops a", "access show", "access usage",
 	"backup list all", "backup schedule list", "backup status", "backup verify all", "backup watch",
-	"balance limits", "balance simulate --add-node zone=west", "balance status",
+	"balance limits", "balance simulate --add-node zone=west", "balance status", "balance wait",
 	"debug latency", "debug zip DIR/report.zip", "doctor", "health", "status", "top --once", "version",
 	"export DIR/export.jsonl --skip-keyspaces", "get a", "scan", "ttl a", "watch a --limit 1", "changes",
 	"hot keys s2", "hot map", "hot shards", "locks", "views list", "watches",
@@ -90,6 +90,8 @@ func TestCommandsThatOnlyShowChangeNothingAndAreNotAudited(t *testing.T) {
 			code := 0
 			if slices.Contains(obstructed, line) {
 				code = cli.ExitConflict
+			} else if line == "balance wait" { // the driver is off
+				code = cli.ExitUnhealthy
 			} else if line == "changes" { // an archive would change the state of the backups all the time
 				code = cli.ExitUsage
 			}

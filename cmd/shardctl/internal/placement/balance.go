@@ -24,7 +24,7 @@ func newBalance(o *env.Conn) *cobra.Command {
 load, and replaces lost replicas. It runs on the node that leads the meta shard (s1). Reads and writes never wait for
 the driver.`,
 	}
-	c.AddCommand(newBalanceStatus(o), newBalancePause(o), newBalanceResume(o), newBalanceLimits(o), newBalanceSimulate(o))
+	c.AddCommand(newBalanceStatus(o), newBalanceWait(o), newBalancePause(o), newBalanceResume(o), newBalanceLimits(o), newBalanceSimulate(o))
 	return c
 }
 
