@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -74,6 +75,17 @@ func testUnaryInterfaceKeepsItsDocumentedCodes(t *testing.T) {
 	}
 	_, err = kv.Batch(ctx, &pb.BatchRequest{Steps: big})
 	want("large batch", codes.InvalidArgument, err)
+
+	// The first response adds its status to the connection's table of headers, and the second refers to that.
+	huge := &pb.CommitRequest{Steps: []*pb.BatchStep{putStep("k", strings.Repeat("v", rpc.MaxMessageSize))}}
+	for range 2 {
+		_, err = kv.Commit(ctx, huge, grpc.MaxCallSendMsgSize(2*rpc.MaxMessageSize))
+		if want("a commit above the limit of messages", codes.InvalidArgument, err); rpc.OutcomeIn(err) != rpc.NotDone {
+			t.Errorf("%v does not say that nothing was done", err)
+		}
+		_, err = kv.Get(ctx, &pb.GetRequest{Key: []byte("nothing")})
+		want("get after that", codes.NotFound, err)
+	}
 }
 
 func putStep(k, v string) *pb.BatchStep {

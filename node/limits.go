@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/defaults"
@@ -206,6 +207,8 @@ func (n *Node) limitConnections() {
 	n.intake = intake.Listen(n.lis, intake.Config{
 		Conns: n.files.conns, Kept: n.files.kept, Node: rpcpolicy.IsNodeMethod, Remedy: n.files.remedy,
 		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: rpc.MaxMessageSize,
+		TooLarge: rpc.WithOutcome(codes.InvalidArgument, rpc.NotDone, fmt.Sprintf(
+			"the request has more than %d MiB, and a batch or a commit may write %d MiB: divide it", rpc.MaxMessageSize>>20, base.MaxBatchSize>>20)),
 		UserTimeout: rpcserver.ClientUserTimeout, NodeUserTimeout: rpcserver.UserTimeout,
 		Accounts: n.auth.Quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != nodetls.Off,
 	})

@@ -1,8 +1,9 @@
 // Package intake sits between a listener and its gRPC server. It limits two resources that callers can use up before any handler
 // sees them: connections, each of which takes a file descriptor, and memory for partly received messages.
 //
-// It changes the data of a connection in only one case: if there is no memory for a message, it changes the message's length to
-// a value that gRPC rejects (frames.go), and the text of that rejection to one of overload (overload.go). It does not do
+// It changes the data of a connection in only two cases. If there is no memory for a message, it changes the message's length to
+// a value that gRPC rejects (frames.go), and the text of that rejection to one of overload (overload.go). And a message that is
+// too large gets a status that clients do not retry. It does not do
 // authorization. It tells nodes from clients only to reserve connections for nodes, and tells clients apart only to count their
 // connections.
 //

@@ -177,7 +177,9 @@ func (f *frames) data(b []byte) {
 		if m.have == messageHead {
 			m.have = 0
 			m.left = int64(binary.BigEndian.Uint32(m.head[1:]))
-			if m.left > FreeMessage && m.left <= f.most {
+			if m.left > f.most {
+				f.large.noteOversized(f.stream)
+			} else if m.left > FreeMessage {
 				f.begins(m, b[:n])
 			}
 		}
@@ -233,8 +235,9 @@ const FreeMessage = 256 << 10
 // request, and with a code that says that nothing was done. So what finds no room gets such a length.
 type messages struct {
 	*budget.Pool
-	refused atomic.Uint64
-	refusal rewording
+	refused  atomic.Uint64
+	refusal  rewording
+	tooLarge error // see Config
 }
 
 // large is the part of messages that one connection holds. It is locked for large messages only.
@@ -242,7 +245,8 @@ type large struct {
 	all   *messages
 	owner string // whose share the messages count against, or ""; set before the first message
 
-	hasRefused atomic.Bool // the responses need rewording from now on
+	hasRefused atomic.Bool   // the responses need rewording from now on
+	oversized  atomic.Uint32 // the last stream with a message above the server's limit
 
 	mu     sync.Mutex
 	taken  map[uint32]budget.Reservation // by stream

@@ -24,6 +24,8 @@ type Config struct {
 	MessageBytes int64
 	// MaxMessage is the length up to which the server takes a message. Longer ones are its to refuse.
 	MaxMessage int64
+	// TooLarge, if set, replaces the server's status for a request that is longer.
+	TooLarge error
 	// Overload is the text with which a message is refused if MessageBytes is used up. It has at most 56 bytes of printable ASCII,
 	// and no percent sign. The server's own limit must be exactly MaxMessage.
 	Overload string
@@ -109,6 +111,7 @@ func Listen(l net.Listener, cfg Config) *Listener {
 	in := &Listener{Listener: l, cfg: cfg}
 	in.messages.Pool = budget.New(cfg.MessageBytes, 0)
 	in.messages.refusal = newRewording(cfg.MaxMessage, cmp.Or(cfg.Overload, "the node is overloaded with large requests: retry later"))
+	in.messages.tooLarge = cfg.TooLarge
 	in.metrics.init(in, cfg.Registerer)
 	return in
 }
@@ -391,7 +394,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	}
 	out := b
 	if c.large.hasRefused.Load() {
-		out = c.responses.reword(b, c.l.messages.refusal)
+		out = c.responses.reword(b, &c.large)
 	}
 	c.responses.scan(out, &c.large)
 	n, err := c.inner.Write(out)

@@ -2,11 +2,14 @@ package intake
 
 import (
 	"bytes"
+	"encoding/binary"
 	"fmt"
 	"math"
 	"slices"
 
 	"golang.org/x/net/http2/hpack"
+
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // gRPC refuses a message for which there is no room because of the false length that it was given (frames.go). Its code
@@ -36,9 +39,24 @@ func hpackString(text string) []byte {
 
 func payloadLength(head []byte) int { return int(head[0])<<16 | int(head[1])<<8 | int(head[2]) }
 
+// A message that really is too large gets the right text from gRPC, but the same code, which tells clients to retry. The code cannot be
+// replaced, because later responses refer to its entry in the table. So gRPC's only frame becomes the response's headers, in which
+// clients ignore a status, and a further frame has the trailers.
+
+// statusOK is the header ":status: 200" in HPACK, with which the first frame of a response begins.
+const statusOK = 0x88
+
+func (l *large) noteOversized(stream uint32) {
+	if l.all.tooLarge != nil {
+		l.oversized.Store(stream)
+		l.hasRefused.Store(true)
+	}
+}
+
 // reword returns the bytes to send in place of b, which must then go to scan. It does not modify b. It holds incomplete trailers back
 // until the next call, which delays nothing, because the client cannot use a part of them.
-func (a *responses) reword(b []byte, r rewording) []byte {
+func (a *responses) reword(b []byte, l *large) []byte {
+	r := l.all.refusal
 	if len(a.held) > 0 {
 		b = append(a.held, b...)
 		a.held = nil
@@ -64,6 +82,13 @@ func (a *responses) reword(b []byte, r rewording) []byte {
 			b = slices.Concat(b[:start], before, r.to, after, b[end:])
 			copy(b[at:], []byte{byte(size >> 16), byte(size >> 8), byte(size)})
 			end = start + size
+		}
+		stream, ends := binary.BigEndian.Uint32(b[at+5:]), b[at+4] == flagEndStream|flagEndHeaders
+		if ends && stream == l.oversized.Load() && end > start && b[start] == statusOK {
+			trailers := rpc.StatusFrame(stream, l.all.tooLarge, false)
+			b = slices.Concat(b[:end], trailers, b[end:])
+			b[at+4] = flagEndHeaders
+			end += len(trailers)
 		}
 		at = end
 	}

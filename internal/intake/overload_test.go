@@ -37,7 +37,7 @@ func TestOnlyRefusalsAreRewordedHoweverTheWritesAreCut(t *testing.T) {
 		}
 		send(s.Bytes()[:before])
 		for part := range slices.Chunk(s.Bytes()[before:], cut) {
-			send(a.reword(part, r))
+			send(a.reword(part, &large{all: &messages{refusal: r}}))
 		}
 		client := http2.NewFramer(nil, &out)
 		client.ReadMetaHeaders = hpack.NewDecoder(4096, nil)

@@ -2,19 +2,13 @@ package nodetls
 
 import (
 	"bytes"
-	"encoding/base64"
-	"fmt"
 	"io"
 	"net"
-	"strconv"
-	"strings"
 
 	"github.com/shardd/shardd/internal/rpc"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 // respondToPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
@@ -58,31 +52,7 @@ func respondToPlain(c net.Conn, why string) {
 // LastResponse returns the frames of HTTP/2 by which a request ends with the status of err, and its connection with it. They are
 // for connections that no gRPC server has answered on.
 func LastResponse(stream uint32, err error) []byte {
-	s := status.Convert(err)
-	details, _ := proto.Marshal(s.Proto()) // a client without them has the code and the message
-	var out, block bytes.Buffer
-	enc, f := hpack.NewEncoder(&block), http2.NewFramer(&out, nil)
-	for _, h := range []hpack.HeaderField{
-		{Name: ":status", Value: "200"}, {Name: "content-type", Value: "application/grpc"},
-		{Name: "grpc-status", Value: strconv.Itoa(int(s.Code()))}, {Name: "grpc-message", Value: messageHeader(s.Message())},
-		{Name: "grpc-status-details-bin", Value: base64.RawStdEncoding.EncodeToString(details)},
-	} {
-		_ = enc.WriteField(h) // a buffer takes everything
-	}
-	_ = f.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, BlockFragment: block.Bytes(), EndStream: true, EndHeaders: true})
-	_ = f.WriteGoAway(stream, http2.ErrCodeNo, nil)
+	out := bytes.NewBuffer(rpc.StatusFrame(stream, err, true))
+	_ = http2.NewFramer(out, nil).WriteGoAway(stream, http2.ErrCodeNo, nil) // a buffer takes everything
 	return out.Bytes()
-}
-
-// messageHeader encodes a message as gRPC has it in a header: printable ASCII without percent signs stays.
-func messageHeader(text string) string {
-	var out strings.Builder
-	for _, c := range []byte(text) {
-		if c < ' ' || c > '~' || c == '%' {
-			fmt.Fprintf(&out, "%%%02X", c)
-		} else {
-			out.WriteByte(c)
-		}
-	}
-	return out.String()
 }
