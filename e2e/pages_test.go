@@ -38,18 +38,23 @@ func TestThePageOnSecurityWorksAsPrinted(t *testing.T) {
 	followPage(t, root, page, "PATH=$PWD:$PATH\n"+commands) // the page assumes installed programs
 }
 
-func TestTheProgramOfTheTutorialWorksAsPrinted(t *testing.T) {
+func TestTheFirstProgramWorksAsPrinted(t *testing.T) {
 	parallel(t)
 	root := testutil.Result(harness.ModuleRoot())(t)
-	page := onFreePorts(t, string(testutil.Result(os.ReadFile(filepath.Join(root, "docs", "tutorial", "grow-a-cluster.md")))(t)))
-	addr := regexp.MustCompile(`\{"(127.0.0.1:\d+)"\}`).FindStringSubmatch(page)[1]
-	printed := regexp.MustCompile(`\$ go run ./hello\n((?:    .+\n)+)`).FindStringSubmatch(page)[1]
-	followPage(t, root, page, strings.NewReplacer("ADDRESS", addr, "PRINTED", strings.ReplaceAll(printed, "    ", "")).Replace(`
+	read := func(name string) string { return string(testutil.Result(os.ReadFile(filepath.Join(root, name)))(t)) }
+	source := read("client/examples/hello/main.go")
+	if !strings.Contains(read("README.md"), "```go\n"+source[strings.Index(source, "func main"):]+"```") {
+		t.Error("the README shows another program than the example has")
+	}
+	addr := harness.FreePorts(t, 1)[0]
+	page := "`hello/main.go`\n```go\n" + address.ReplaceAllString(source, addr) + "```"
+	followPage(t, root, page, strings.ReplaceAll(`
 		./shardd start --data-dir data/first --listen ADDRESS --disk-reserve=-1 2>shardd.log &
 		./shardctl init --endpoints ADDRESS
+		./shardctl put user/1 ada --endpoints ADDRESS
 		go run ./hello >hello.out
-		printf %s 'PRINTED' | diff - hello.out
-		kill $! && wait`))
+		printf 'user/1 = ada\nuser/2 = tom\nuser/added = 1\n' | diff - hello.out
+		kill $! && wait`, "ADDRESS", addr))
 }
 
 // followPage types commands in a folder with the binaries and the programs of a page.

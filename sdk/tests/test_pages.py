@@ -10,7 +10,7 @@ import wire
 from cluster import PATIENCE, Proxy
 
 SDK = Path(__file__).parent.parent
-PAGES = ["../docs/howto/python.md", "../docs/howto/node.md", "python/README.md", "node/README.md", "../README.md"]
+PAGES = ["../docs/howto/python.md", "../docs/howto/node.md", "python/README.md", "node/README.md"]
 
 
 def listings(page, language):
