@@ -136,7 +136,7 @@ func (v *virtualMachines) start(i int, join []string) {
 	testutil.Must(v.t, v.Machines()[i].Start(func(env testcluster.Env[*engine.FS]) (_ testcluster.Process, err error) {
 		v.nodes[i], err = node.New(node.Config{
 			DataDir: "data", FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock, Join: join,
-			Logger: slog.New(slog.DiscardHandler), MaxFiles: 1 << 16, Fatal: func(error) {}, // Run returns the error
+			Logger: slog.New(slog.DiscardHandler), MaxFiles: 1 << 19, Fatal: func(error) {}, // Run returns the error
 			Settings: node.Settings{
 				CacheBytes: defaults.CacheBytes, MaxCacheBytes: 16 * gib, MemTableBytes: defaults.MemTableBytes, MaxMemTableBytes: gib,
 				RowCacheBytes: 256 * mib, EntryCacheBytes: 128 * mib, StagingBytes: defaults.StagingBytes, ReserveBytes: -1,

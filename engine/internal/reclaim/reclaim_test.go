@@ -171,6 +171,38 @@ func TestABusyLargeStoreReachesEveryRegion(t *testing.T) {
 	})
 }
 
+func TestACensusAmongManyTablesOpensOnlyItsOwnAndFindsTheGarbage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const tables, rows, size = 2 * fewTables, 8, 1000
+		r := newReclaimer(t)
+		keysOf := func(table int) lsm.Range {
+			return lsm.Range{Lo: userKey(table * rows), Hi: userKey((table + 1) * rows)}
+		}
+		for table := range tables {
+			write(t, r.DB, tables*rows, size, func(i int) bool { return i/rows == table })
+			testutil.Must(t, r.DB.Compact(t.Context(), keysOf(table).Lo, userKey((table+1)*rows-1), false))
+		}
+		if n := r.DB.Metrics().Total().TablesCount; n <= fewTables {
+			t.Fatalf("the store has only %d tables", n)
+		}
+		synctest.Wait() // for the statistics of the tables
+		write(t, r.DB, tables*rows, size, func(i int) bool { return i/rows == 101 && i%2 == 0 })
+		testutil.Must(t, r.DB.DeleteRange(keysOf(102).Lo, keysOf(102).Hi, nil))
+
+		p := &pass{Reclaimer: r}
+		for table, deadRows := range map[int]uint64{100: 0, 101: rows / 2, 102: rows} {
+			before := r.DB.Metrics().FileCache
+			c := testutil.Result(p.takeCensus(t.Context(), keysOf(table)))(t)
+			if c.dead < deadRows*size || c.dead > deadRows*size*11/10 {
+				t.Errorf("table %d has %d dead bytes, want %d rows", table, c.dead, deadRows)
+			}
+			if after := r.DB.Metrics().FileCache; after.Hits+after.Misses > before.Hits+before.Misses+10 {
+				t.Errorf("the uses of files rose from %+v to %+v", before, after)
+			}
+		}
+	})
+}
+
 func TestTheRoomForACompactionCountsAllTablesThatItRewrites(t *testing.T) {
 	table := func(level int, lo, hi string, size uint64) lsm.Table {
 		return lsm.Table{Range: lsm.Range{Lo: []byte(lo), Hi: []byte(hi)}, Level: level, LastLevel: level == 6, Bytes: size}

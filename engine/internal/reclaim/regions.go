@@ -104,24 +104,28 @@ type census struct {
 // censusStep is the number of rows after which a census may pause. They take about a millisecond.
 const censusStep = 2048
 
+// fewTables is the most tables with which a census uses Pebble's scan of all entries. Each such scan looks for range tombstones
+// beyond its bounds, and so opens nearly every table of the store. With more tables, the census counts the entries that the scan of the
+// live ones passes over. That scan skips what range tombstones cover. But a large store has most of that in tables that lie within one
+// region, whose sizes are known.
+const fewTables = 256
+
 // takeCensus scans the keys of a range, those in memtables included.
 func (p *pass) takeCensus(ctx context.Context, r lsm.Range) (c census, err error) {
 	var scanned uint64
+	manyTables := p.DB.Metrics().Total().TablesCount > fewTables
 	for rest := r; bytes.Compare(rest.Lo, rest.Hi) < 0 && ctx.Err() == nil; {
 		began := p.State.Now()
-		end, err := c.addLiveRows(p.DB, rest)
+		end, all, err := c.addLiveRows(p.DB, rest)
+		if err == nil && !manyTables {
+			all, err = scanAllEntries(ctx, p.DB, lsm.Range{Lo: rest.Lo, Hi: end})
+		}
 		if err != nil {
 			return c, storeerr.FromPebble(err)
 		}
-		all, err := p.DB.ScanStatistics(ctx, rest.Lo, end, pebble.ScanStatisticsOptions{})
-		if err != nil {
-			return c, storeerr.FromPebble(err)
-		}
-		for _, n := range all.Accumulated.KindsCount {
-			c.entries += uint64(n)
-		}
-		c.deletesRange = c.deletesRange || all.Accumulated.KindsCount[pebble.InternalKeyKindRangeDelete] > 0
-		scanned += all.BytesRead
+		c.entries += all.entries
+		c.deletesRange = c.deletesRange || all.deletesRange
+		scanned += all.bytes
 		rest.Lo = end
 		if p.yields {
 			ctxutil.Sleep(ctx, min(p.Governor.Pause(governor.Reclaim, p.State.Now()-began), Tick))
@@ -134,22 +138,39 @@ func (p *pass) takeCensus(ctx context.Context, r lsm.Range) (c census, err error
 	}
 	var inTables uint64
 	for i := range inv.Tables {
-		if t := &inv.Tables[i]; r.Contains(t.Range) {
+		t := &inv.Tables[i]
+		if r.Contains(t.Range) {
 			inTables += t.RawBytes
 		}
+		c.deletesRange = c.deletesRange || manyTables && t.RangeDeleted > 0
 	}
 	c.dead = max(scanned, inTables, c.live) - c.live
 	return c, ctx.Err()
 }
 
-// addLiveRows counts the first censusStep rows of a range, and returns where the others begin.
-func (c *census) addLiveRows(db *pebble.DB, r lsm.Range) (end []byte, err error) {
+// entryCount describes the entries of a range, live or not.
+type entryCount struct {
+	entries, bytes uint64
+	deletesRange   bool
+}
+
+func scanAllEntries(ctx context.Context, db *pebble.DB, r lsm.Range) (entryCount, error) {
+	stats, err := db.ScanStatistics(ctx, r.Lo, r.Hi, pebble.ScanStatisticsOptions{})
+	all := entryCount{bytes: stats.BytesRead, deletesRange: stats.Accumulated.KindsCount[pebble.InternalKeyKindRangeDelete] > 0}
+	for _, n := range stats.Accumulated.KindsCount {
+		all.entries += uint64(n)
+	}
+	return all, err
+}
+
+// addLiveRows counts the first censusStep rows of a range. It returns where the others begin, and the entries that it has passed.
+func (c *census) addLiveRows(db *pebble.DB, r lsm.Range) (end []byte, passed entryCount, err error) {
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: r.Lo, UpperBound: r.Hi})
 	if err != nil {
-		return nil, err
+		return nil, passed, err
 	}
 	const trailer = 8 // the sequence number and kind, which Pebble counts with each key
-	rows := 0
+	var rows, handles uint64
 	for ok := it.First(); ok && rows < censusStep; ok = it.Next() {
 		key, value := uint64(len(it.Key())+trailer), it.LazyValue()
 		rows++
@@ -157,13 +178,18 @@ func (c *census) addLiveRows(db *pebble.DB, r lsm.Range) (end []byte, err error)
 		c.inline += key
 		if value.Fetcher == nil {
 			c.inline += uint64(value.Len())
+		} else {
+			handles += uint64(len(value.ValueOrHandle))
 		}
 	}
 	end = r.Hi
 	if it.Valid() {
 		end = bytes.Clone(it.Key())
 	}
-	return end, it.Close()
+	s := it.Stats().InternalStats // its ValueBytes include the handles of values in blob files
+	passed = entryCount{entries: s.PointCount, deletesRange: s.PointsCoveredByRangeTombstones > 0}
+	passed.bytes = s.KeyBytes + trailer*s.PointCount + s.ValueBytes + s.SeparatedPointValue.ValueBytes - handles
+	return end, passed, it.Close()
 }
 
 // inputsOf returns the tables that a compaction of r reads, and the keys that it rewrites in the last level. Those keys may reach
