@@ -249,12 +249,13 @@ func (l *life) awaitMember(i int) {
 // awaitRest waits until all shards are healthy, and the driver has nothing to do.
 func (l *life) awaitRest() {
 	l.t.Helper()
+	began := time.Now() // earlier quiet does not count, because the driver may not have seen the last change yet
 	l.until("the cluster comes to rest", func(ctx context.Context) error {
 		b, err := l.admin.BalanceStatus(ctx)
 		if err != nil {
 			return err
 		}
-		if b.State != "running" || b.QuietMs < 3000 {
+		if b.State != "running" || min(int64(b.QuietMs), time.Since(began).Milliseconds()) < 3000 {
 			return fmt.Errorf("the driver is %s, with the operators %v", b.State, b.Running)
 		}
 		return l.checkHealth(ctx)
@@ -629,7 +630,6 @@ func (l *life) backUp(incremental bool) {
 
 func (l *life) restore() {
 	testutil.Result(l.admin.Restore(l.t.Context(), &pb.RestoreRequest{Url: "life"}, nil))(l.t)
-	time.Sleep(2 * time.Second) // until the driver has seen the new shards
 	l.awaitRest()
 	l.describeStore("restored", 0)
 }
