@@ -199,6 +199,70 @@ paths:
         4XX: {$ref: "#/components/responses/Rejected"}
         5XX: {$ref: "#/components/responses/Failed"}
 
+  /v1/count:
+    get:
+      operationId: count
+      summary: Count the rows and bytes of a range
+      description: |
+        The result is of one state, as a scan's is. The nodes read every row of the range, and the response comes when they have finished.
+      parameters:
+        - $ref: "#/components/parameters/prefix"
+        - $ref: "#/components/parameters/start"
+        - $ref: "#/components/parameters/end"
+        - {name: latest, in: query, description: Count each row as it is when the count reaches it., schema: {type: boolean}}
+        - $ref: "#/components/parameters/atFollower"
+        - $ref: "#/components/parameters/maxStaleness"
+        - $ref: "#/components/parameters/state"
+        - $ref: "#/components/parameters/priority"
+      responses:
+        "200":
+          description: The count.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [rows, bytes]
+                properties:
+                  rows: {type: integer}
+                  bytes: {type: integer, description: The size of their keys and values.}
+        4XX: {$ref: "#/components/responses/Rejected"}
+        5XX: {$ref: "#/components/responses/Failed"}
+
+  /v1/estimate:
+    get:
+      operationId: estimate
+      summary: Estimate the size of a range, and divide it
+      description: Its cost follows the number of shards and parts, and not that of rows. The caller must be allowed to read the whole range.
+      parameters:
+        - $ref: "#/components/parameters/prefix"
+        - $ref: "#/components/parameters/start"
+        - $ref: "#/components/parameters/end"
+        - name: parts
+          in: query
+          description: The number of parts of about equal size. A range with few rows has fewer.
+          schema: {type: integer, minimum: 1, maximum: 1000, default: 1}
+        - $ref: "#/components/parameters/priority"
+      responses:
+        "200":
+          description: The estimate.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [bytes, keys]
+                properties:
+                  bytes: {type: integer, description: The approximate size of the keys and values.}
+                  keys:
+                    type: array
+                    description: The start of each part but the first, in ascending order. They need not be keys of rows.
+                    items:
+                      type: object
+                      properties:
+                        key: {type: string}
+                        key_base64: {type: string, description: Replaces key if that is not UTF-8.}
+        4XX: {$ref: "#/components/responses/Rejected"}
+        5XX: {$ref: "#/components/responses/Failed"}
+
   /v1/begin:
     post:
       operationId: begin

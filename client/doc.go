@@ -19,7 +19,8 @@
 //
 //   - Single-key operations, [Range.Batch], [Range.Update] and [Range.View] are strictly serializable, even across shards.
 //   - So is a transaction from [Range.Begin] that commits. [Range.Read] is one without a commit, and is so but for a rare case.
-//   - [Range.Scan] and [Range.MultiGet] return one state, as Read does. With [Latest] or [Stale], they may show a part of a transaction.
+//   - [Range.Scan], [Range.Count] and [Range.MultiGet] return one state, as Read does. With [Latest] or [Stale], they may show a part of
+//     a transaction.
 //   - [DB.Snapshot] reads a consistent snapshot of many rows, for hours if necessary.
 //   - [Range.DeleteAll] is atomic only within each shard.
 //   - [Mirror.Wait] waits until a [Mirror] shows a write. [ReturnVersion] gives the version of a write that returns none.

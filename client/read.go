@@ -12,8 +12,8 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// ReadOption chooses which replica serves a Get, MultiGet or Scan, and how fresh the result must be. By default the shard's
-// leader serves the read, and the read is linearizable: it sees every write that was acknowledged before it began.
+// ReadOption chooses which replica serves a Get, MultiGet, Scan or Count, and how fresh the result must be. By default the
+// shard's leader serves the read, and the read is linearizable: it sees every write that was acknowledged before it began.
 type ReadOption interface {
 	ScanOption
 	read(*router.ReadMode)

@@ -87,6 +87,11 @@ func (s *state) scanCovered(ctx context.Context, span wire.Span, o router.ScanOp
 		return s.past.Scan(ctx, span, o)
 	}
 	return func(yield func(wire.Row, error) bool) {
+		if o.Count {
+			sum, err := s.snapshot.count(ctx, span)
+			yield(wire.Row{Value: sum.Encode()}, err)
+			return
+		}
 		o.Expiry = true
 		err := s.snapshot.scan(ctx, span, o, func(row Row) bool {
 			return yield(wire.Row{Key: base.UserKey(row.Key), Value: row.Value, Version: row.Version, Expiry: expiryOf(row.Expires)}, nil)

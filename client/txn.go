@@ -22,8 +22,8 @@ const Uncommitted uint64 = math.MaxUint64
 
 // Txn is a Transaction, or one run of the function passed to Update, View or Read. Its reads see its own writes, which the client
 // buffers until the commit. Any error from a Txn method fails the transaction, regardless of what the function returns. The exceptions
-// are ErrNotFound and the conflict of IfValue. Several goroutines may call Get, MultiGet, Scan, Peek and PeekScan at once, but
-// not while another method runs. A Txn is valid until its function returns, or until Commit or Rollback.
+// are ErrNotFound and the conflict of IfValue. Several goroutines may call Get, MultiGet, Scan, Count, Peek and PeekScan at once,
+// but not while another method runs. A Txn is valid until its function returns, or until Commit or Rollback.
 type Txn struct {
 	ctx      context.Context
 	scope    *Range
@@ -346,7 +346,11 @@ func (tx *Txn) scanStored(span wire.Span, o router.ScanOptions) iter.Seq2[wire.R
 			scan = tx.tracker.Scan
 		}
 		for row, err := range scan(tx.ctx, span, o) {
-			tx.noteRows(row.Version, 1, false)
+			rows := 1
+			if o.Count {
+				rows = int(wire.TallyOf(&row).Stored)
+			}
+			tx.noteRows(row.Version, rows, false)
 			if !yield(row, err) {
 				return
 			}

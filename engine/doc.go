@@ -30,7 +30,7 @@
 //	Reading       read          gets, iterators, pages, views and pins
 //	              rowcache      frequently read rows
 //	              scanskip      runs of deleted keys that scans skip
-//	              splitkeys     where to split a range
+//	              splitkeys     where to split a range, and the estimated size of its rows
 //	Records       identity      the store's ids, peers, fences and write counters
 //	              replicas      the stored state of replicas
 //	              expiry        the index of rows that expire

@@ -121,3 +121,6 @@ func (e *Engine) RaiseVersion(v clusterversion.Version) error {
 	e.opts.Gate.Raise(v)
 	return nil
 }
+
+// Allows reports whether the cluster has reached a version.
+func (e *Engine) Allows(v clusterversion.Version) bool { return e.opts.Gate.Allows(v) }

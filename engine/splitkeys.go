@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/shardd/shardd/engine/internal/splitkeys"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 type (
@@ -27,6 +28,12 @@ var (
 // ErrOneGroup if there is no such key, with ErrInvalidKey for bad bounds, or with the error of ctx.
 func (e *Engine) SplitKeys(ctx context.Context, lo, hi []byte, o SplitOptions) (Division, error) {
 	return splitkeys.Find(ctx, e.db, lo, hi, o)
+}
+
+// Estimate returns the approximate sizes of the live rows in [lo, hi), as runs in key order. It walks at most so many samples of a few
+// thousand keys. w bounds its walk of the memtables: if last is not nil, the runs end with that key.
+func (e *Engine) Estimate(lo, hi []byte, samples int, w Work) (runs []wire.Run, last []byte, err error) {
+	return splitkeys.Estimator{DB: e.db, Rows: e.reader}.Estimate(lo, hi, samples, w)
 }
 
 // GroupStart returns the key at or before a routing key at which a shard may be split without cutting a key group. ok is false if

@@ -185,6 +185,8 @@ func TestCallsOnAStreamHaveTheResultsOfUnaryCalls(t *testing.T) {
 			{getOf("absent"), &pb.GetResponse{}, codes.NotFound},
 			{&pb.MultiGetRequest{Keys: [][]byte{[]byte("a"), []byte("absent")}}, &pb.MultiGetResponse{}, codes.OK},
 			{&pb.ScanRequest{}, &pb.ScanResponse{}, codes.OK},
+			{&pb.CountRequest{}, &pb.CountResponse{}, codes.OK},
+			{&pb.EstimateRequest{Parts: 2}, &pb.EstimateResponse{}, codes.OK},
 			{&pb.PutRequest{Key: []byte("b"), RequestId: "1"}, &pb.PutResponse{}, codes.OK},
 			{&pb.PutRequest{Key: []byte("a"), IfVersion: new(uint64)}, &pb.PutResponse{}, codes.FailedPrecondition},
 			{unknown, &pb.PutResponse{}, codes.InvalidArgument},

@@ -179,6 +179,13 @@ func (c *guardedCluster) try(t *testing.T, w way, as *guardedClient, lo, hi stri
 	case len(changed) > 0:
 		t.Errorf("%s has changed %q", what, changed)
 	}
+	if w.sums && want != nil {
+		size := 0
+		for _, key := range want {
+			size += len(key) + len(before[key])
+		}
+		want = []string{fmt.Sprint(size)}
+	}
 	if slices.Sort(got); !slices.Equal(got, want) && !(w.blind && want != nil) {
 		t.Errorf("%s has reached %q, want %q", what, got, want)
 	}

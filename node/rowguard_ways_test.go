@@ -40,6 +40,7 @@ type way struct {
 	stores       bool // it can add data
 	stamps       bool // its key is only a prefix
 	blind        bool // it neither returns nor changes keys
+	sums         bool // it returns only the bytes of the rows, as text
 	ignoresNames bool // it skips a keyspace even if its range names it
 	fromArchive  bool // it also hides own keys that have the form of a keyspace's rows
 
@@ -118,7 +119,7 @@ func errorOnly[T any](_ T, err error) ([]string, error) { return nil, err }
 
 // ways is the table of all ways to keys.
 func ways() []way {
-	return slices.Concat(unaryWays(), callWays(), clientWays(), httpWays(), stepWays(), feedWays())
+	return slices.Concat(unaryWays(), callWays(), clientWays(), httpWays(), stepWays(), feedWays(), summaryWays())
 }
 
 // feedWays read the rows of the base, which must be those of guardedCluster.reset.
@@ -408,17 +409,21 @@ func stepWays() (out []way) {
 	return out
 }
 
-// request sends an HTTP request, and returns the keys in its response: of a page, or of a watch up to its first mark.
-func (c *guardedClient) request(ctx context.Context, method, path, body string) (keys []string, next string, _ error) {
+func (c *guardedClient) sendHTTP(ctx context.Context, method, path, body string) (*http.Response, error) {
 	scheme := "https://"
 	if c.plain {
 		scheme = "http://"
 	}
 	req, err := http.NewRequestWithContext(ctx, method, scheme+c.n.HTTPAddr()+path, strings.NewReader(body))
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
-	resp, err := c.web.Do(req)
+	return c.web.Do(req)
+}
+
+// request sends an HTTP request, and returns the keys in its response: of a page, or of a watch up to its first mark.
+func (c *guardedClient) request(ctx context.Context, method, path, body string) (keys []string, next string, _ error) {
+	resp, err := c.sendHTTP(ctx, method, path, body)
 	if err != nil {
 		return nil, "", err
 	}

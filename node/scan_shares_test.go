@@ -91,10 +91,12 @@ func TestEveryWayToReadARangePassesTheScanQueueWithItsPriority(t *testing.T) {
 				bytes := float64(scannedRows * scannedRowBytes)
 				if w.name == "scan in reverse" { // it reads only keys
 					bytes = scannedRows
+				} else if w.sums {
+					bytes = 1
 				}
 				wantCharged(t, c.proc, w.name, low, bytes, func(ctx context.Context) error {
 					keys, err := w.run(ctx, c.user, []byte("row/"), []byte("row0"))
-					if err == nil && len(keys) != scannedRows {
+					if err == nil && len(keys) != scannedRows && !w.sums {
 						err = fmt.Errorf("got %d rows", len(keys))
 					}
 					return err

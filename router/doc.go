@@ -10,6 +10,7 @@
 //	window   limits the writes in flight to an overloaded shard
 //	near     chooses the nearest replica for reads that any replica may serve
 //	Scan     reads a range across shards, in pages of limited size with a resume key, optionally in parallel
+//	Estimate samples the shards of a range for its size, and for keys that divide it
 //	DoMany   sends independent operations concurrently, in one frame per node
 //	sessions the slots that make a retried write idempotent
 //	Resolve  settles a write whose outcome is unknown

@@ -146,7 +146,7 @@ func spanCovers(outer, inner wire.Span) bool { return wire.Spans{outer}.Covers(i
 func (c *cursor) fetchAtFollower(ctx context.Context) (page, error) {
 	for before := *c; ; *c = before {
 		leader := before
-		leader.left, leader.o.KeysOnly, leader.o.Follower = 1, true, false
+		leader.left, leader.o.KeysOnly, leader.o.Follower, leader.o.Count = 1, true, false, false
 		fixed, err := leader.fetchPage(ctx)
 		if err != nil {
 			return page{}, err

@@ -49,8 +49,9 @@ func (p *Past) Get(ctx context.Context, keys [][]byte) ([]wire.Response, error) 
 	return g.Responses, cmp.Or(g.Errs...)
 }
 
-// Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly and Limit. It fails like Get.
+// Scan iterates over the rows of a span within those of the Past. Of the options it heeds Reverse, KeysOnly, Count and Limit.
+// It fails like Get.
 func (p *Past) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
-	o = ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, at: &p.State}
+	o = ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Count: o.Count, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, at: &p.State}
 	return p.r.Scan(ctx, span.Start, span.End, o)
 }

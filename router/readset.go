@@ -19,9 +19,10 @@ type Read struct {
 	Version    uint64 // of the key, 0 if it is absent; of a range the highest of its rows
 	Timestamps wire.Timestamps
 
-	lag   wire.Lag
-	node  uint32
-	flags uint8
+	lag     wire.Lag
+	node    uint32
+	flags   uint8
+	counted bool // it is repeated as a count
 }
 
 // changed returns the lowest version at which the read is known to have its result.
@@ -92,8 +93,8 @@ func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *Read
 }
 
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
-// caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly, Limit, Cutoff
-// and State, which it fills in on a standby.
+// caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly, Count, Limit,
+// Cutoff and State, which it fills in on a standby.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
 	return r.scanTracked(wire.Span{Start: lo, End: hi}, o, rs, new(sync.Mutex), func(c *cursor, add func(page, Read)) error {
 		if o.State != nil && o.State.Version == 0 {
@@ -127,7 +128,7 @@ func (r *Router) scanTracked(
 			return
 		}
 		c := newCursor(r, span.Start, span.End, ScanOptions{
-			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
+			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Count: o.Count, Limit: o.Limit, ReadMode: ReadMode{Expiry: true}, Cutoff: o.Cutoff,
 		})
 		defer c.close()
 		var p page
@@ -194,12 +195,18 @@ func (c *cursor) fetchTracked(ctx context.Context) (p page, rd Read, err error) 
 // The bounds are copies, since a key would keep its page in memory.
 func (p *page) read(span wire.Span, n int, reverse bool) (rd, guard Read) {
 	var last, firstDue wire.Row
+	taken := 0
 	for row := range p.all {
-		if int(rd.Rows) == n {
+		if taken == n {
 			break
 		}
 		last = row
-		rd.Rows++
+		taken++
+		if p.tallies {
+			rd.Rows += uint32(wire.TallyOf(&row).Stored)
+		} else {
+			rd.Rows++
+		}
 		rd.Version = max(rd.Version, row.Version)
 		if row.Expiry != 0 && (firstDue.Expiry == 0 || row.Expiry < firstDue.Expiry) {
 			firstDue = row
@@ -211,7 +218,7 @@ func (p *page) read(span wire.Span, n int, reverse bool) (rd, guard Read) {
 		span, _ = span.Within(span.Start, successor(last.Key))
 	}
 	rd.Key, rd.End, rd.Timestamps = bytes.Clone(span.Start), bytes.Clone(span.End), p.timestamps
-	rd.lag, rd.node, rd.flags = p.lag, p.node, p.flags
+	rd.lag, rd.node, rd.flags, rd.counted = p.lag, p.node, p.flags, p.tallies
 	return rd, expiryGuard(&firstDue)
 }
 
@@ -280,7 +287,11 @@ func (r *Router) readAgain(ctx context.Context, rs ReadSet, w when, known uint64
 		if rd.End == nil {
 			continue
 		}
-		c, rows := newCursor(r, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}), uint32(0)
+		o := ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}
+		if rd.counted {
+			o = ScanOptions{Count: true}
+		}
+		c, rows := newCursor(r, rd.Key, rd.End, o), uint32(0)
 		c.when, c.named = w, false // a page of a wider scan does not name a keyspace
 		for last := false; !last; {
 			p, part, err := c.fetchTracked(ctx)

@@ -16,6 +16,8 @@ import (
 type ScanOptions struct {
 	Reverse  bool // from the highest key down
 	KeysOnly bool
+	// Count yields tallies in place of rows; see wire.Tally and Sum. It excludes Reverse and Limit.
+	Count bool
 	// Restoring also reads the keys of an unfinished restore; see wire.Op.Restoring.
 	Restoring bool
 	Limit     int  // rows, 0: no limit
@@ -34,7 +36,8 @@ type ScanOptions struct {
 	// After is for the caller, who narrows the range by it. The router ignores it.
 	After []byte
 
-	at *State // whose rows are read, or nil
+	at      *State // whose rows are read, or nil
+	samples uint32 // if above 0, the pages are those of an estimate
 }
 
 // Cutoff ends a scan, without an error, after the first page that arrives at or after a time.
@@ -145,6 +148,7 @@ type page struct {
 	at   []byte // the bound of what is left
 
 	firstExpiry uint64    // of its rows, or 0
+	tallies     bool      // its rows are tallies
 	asked       wire.Span // of the shard
 	opening     wire.Opening
 	timestamps  wire.Timestamps
@@ -189,7 +193,7 @@ func (c *cursor) fetchPage(ctx context.Context) (page, error) {
 	c.r.run(ctx, &req)
 	defer c.r.release(&req)
 	if req.err != nil {
-		return page{}, req.err
+		return page{}, explainOldNode(&req)
 	}
 	return c.take(&req)
 }
@@ -206,6 +210,11 @@ func (c *cursor) ask(ctx context.Context, req *request, pageBytes uint32) {
 	}
 	if c.o.KeysOnly {
 		op.Flags |= wire.FlagKeysOnly
+	}
+	if c.o.Count {
+		op.Summary, op.Due = wire.OpCount, c.when.due
+	} else if c.o.samples > 0 {
+		op.Summary, op.Arg = wire.OpEstimate, wire.ScanArg(c.o.samples, 0)
 	}
 	op.Restoring, op.Opens, op.Tentative = c.o.Restoring, c.opens, c.tentative
 	if c.timestamps {
@@ -248,7 +257,7 @@ func (c *cursor) take(req *request) (page, error) {
 	if len(p.rows) < len(found) { // a request that was sent ahead had a higher limit
 		more, next = true, nil
 	}
-	p.asked, p.opening, p.timestamps = wire.Span{Start: lo, End: hi}, opening, timestamps
+	p.asked, p.opening, p.timestamps, p.tallies = wire.Span{Start: lo, End: hi}, opening, timestamps, c.o.Count
 	shown := p
 	c.when.dropExpired(&shown, c.o.Expiry)
 	c.left -= shown.n

@@ -30,7 +30,7 @@
 //	write_locks, write_intents            the store's side of package isolation                 locks
 //
 //	read_index, read_follower             when a read may run                                   asks
-//	read_rows, read_seek                  reading rows, at the present or at a version
+//	read_rows, read_seek, read_summary    reading rows, at the present or at a version; counts and estimates
 //	read_versions, read_ceiling           versions to read at, and how they outlast a leader    ceiling
 //	read_pause, read_reservation          write pauses for consistent read snapshots            pauses
 //	read_feeds                            the history, and watches                              feeds

@@ -48,6 +48,13 @@ func (s *Store) Read(op *wire.Op, buf []byte) []byte {
 	if !op.Code.IsRead() {
 		return appendResponse(buf, op, 0, textResponse(wire.Invalid, fmt.Sprintf("%s is not a read", op.Code)))
 	}
+	if refusal, refused := s.refuseSummary(op); refused {
+		return appendResponse(buf, op, 0, refusal)
+	}
+	if op.Summary == wire.OpEstimate {
+		epoch := r.desc.Load().Epoch.Version
+		return appendResponse(buf, op, epoch, s.estimate(r, op, epoch))
+	}
 	if op.Code == wire.OpScan && !op.ReadsPage() {
 		resp := s.probe(r, op)
 		return appendResponse(buf, op, r.desc.Load().Epoch.Version, resp)
@@ -380,7 +387,14 @@ func (s *Store) readPage(op *wire.Op, it cursor, f *found) {
 		keysOnly: op.Flags&wire.FlagKeysOnly != 0,
 		due:      dueRows{clock: s.clock},
 	}
-	out, more, next, err := page.rowsOf(op, it, f.out)
+	var out, next []byte
+	var more bool
+	var err error
+	if op.Summary == wire.OpCount {
+		out, more, next, err = page.talliesOf(op, it, f.out)
+	} else {
+		out, more, next, err = page.rowsOf(op, it, f.out)
+	}
 	f.out, f.newest, f.due = append(out, next...), page.newest, page.due
 	f.next = f.out[len(out):]
 	f.err = cmp.Or(err, it.Close())

@@ -7,6 +7,7 @@
 package wire
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -77,6 +78,7 @@ type Op struct {
 	Code    OpCode
 	Flags   uint8
 	Past    PastMode // of a Get or Scan
+	Summary OpCode   // OpCount or OpEstimate for a Scan whose page summarizes the rows, otherwise 0; see summary.go
 	Issuer  uint32   // the node that At comes from, or 0; it can confirm a version that seems to lie in the future
 	Req     uint64
 	Shard   base.ShardID
@@ -88,6 +90,7 @@ type Op struct {
 	Key     []byte
 	Value   []byte
 	At      uint64 // the version that goes with Past; of a write, it is no part of the encoding
+	Due     uint64 // a count leaves out the rows that have expired by then
 	// SharesVersion has a router set FlagSharedVersion if the batch becomes a Transact. It is no part of the encoding.
 	SharesVersion bool
 	// Anchored does the same for FlagAnchored.
@@ -162,6 +165,9 @@ func (o *Op) Size() int {
 	} else if o.Past != Present {
 		n += pastSize
 	}
+	if o.Summary != 0 {
+		n += dueSize
+	}
 	return n
 }
 
@@ -171,7 +177,7 @@ const ageSize = 4
 // Append encodes the operation at the end of buf. The caller has validated it.
 func (o *Op) Append(buf []byte) []byte {
 	buf = binary.BigEndian.AppendUint32(buf, uint32(o.Size()))
-	code := byte(o.Code)
+	code := byte(cmp.Or(o.Summary, o.Code))
 	if o.Past != Present {
 		code |= pastBit
 	}
@@ -191,6 +197,9 @@ func (o *Op) Append(buf []byte) []byte {
 	} else if o.Past != Present {
 		buf = binary.BigEndian.AppendUint64(append(buf, byte(o.Past)), o.At)
 		buf = binary.BigEndian.AppendUint32(buf, o.Issuer)
+	}
+	if o.Summary != 0 {
+		buf = binary.BigEndian.AppendUint64(buf, o.Due)
 	}
 	return append(buf, o.Value...)
 }
@@ -224,6 +233,9 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 		Key:     raw[HeaderSize : HeaderSize+klen : HeaderSize+klen],
 		Value:   raw[HeaderSize+klen : total : total],
 	}
+	if o.Summary = summaryOf(raw); o.Summary != 0 {
+		o.Code = OpScan | o.Code&pastBit
+	}
 	if o.stale() {
 		if vlen < ageSize {
 			return nil, nil, fmt.Errorf("%s: the %d-byte value section is too short for a stale read's max age: %w", o.Code, vlen, ErrInvalid)
@@ -237,6 +249,11 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 		o.Session, o.Value = decodeSession(o.Value), o.Value[SessionSize:]
 	} else if o.Code&pastBit != 0 {
 		if err := o.decodePast(raw); err != nil {
+			return nil, nil, err
+		}
+	}
+	if o.Summary != 0 {
+		if err := o.decodeDue(); err != nil {
 			return nil, nil, err
 		}
 	}
@@ -259,6 +276,11 @@ func (o *Op) Validate() error {
 	}
 	if o.Past != Present {
 		if err := o.validatePast(); err != nil {
+			return err
+		}
+	}
+	if o.Summary != 0 {
+		if err := o.validateSummary(); err != nil {
 			return err
 		}
 	}

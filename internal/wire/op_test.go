@@ -24,6 +24,9 @@ func drawOp(t *rapid.T) Op {
 		Timeout: rapid.Uint32().Draw(t, "timeout"),
 		Key:     shortBytes.Draw(t, "key"), Value: shortBytes.Draw(t, "value"),
 	}
+	if c := o.Code &^ pastBit; c == OpCount || c == OpEstimate {
+		o.Code, o.Summary, o.Due = OpScan|o.Code&pastBit, c, rapid.Uint64().Draw(t, "due")
+	}
 	if read := o.Code &^ pastBit; read != o.Code && read.IsRead() {
 		o.Code, o.Flags = read, o.Flags&^flagsAnyReplica
 		o.Past, o.At = PastMode(rapid.ByteMin(1).Draw(t, "mode")), rapid.Uint64().Draw(t, "at")

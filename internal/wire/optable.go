@@ -55,6 +55,8 @@ const (
 	OpStampUntil   OpCode = 36 // OpPutUntil with a key that gets the version of the commit; see stamped.go
 	OpStampFor     OpCode = 37 // the same for OpPutFor
 	OpSeen         OpCode = 38 // not a request; see Seen
+	OpCount        OpCode = 39 // only in the encoding of a Scan; see Op.Summary
+	OpEstimate     OpCode = 40 // the same
 )
 
 // opInfo is one row of opTable.
@@ -135,6 +137,8 @@ var opTable = [256]opInfo{
 	OpReadIndex:    {name: "read-index", is: request | nodesOnly, operand: clusterID},
 	OpTraceContext: {name: "trace-context"},
 	OpSeen:         {name: "seen"},
+	OpCount:        {name: "count"},
+	OpEstimate:     {name: "estimate"},
 
 	OpPut:         {name: "put", is: plainWrite | writeStep, operand: userValue, flags: pointFlags},
 	OpDelete:      {name: "delete", is: plainWrite | writeStep, flags: pointFlags},

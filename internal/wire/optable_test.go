@@ -56,7 +56,7 @@ func TestEveryOperationHasACompleteRow(t *testing.T) {
 			t.Errorf("%s: two rows have the name %q", constant, row.name)
 		}
 		names[row.name] = true
-		if c.is(request|checkStep|writeStep) == (c == OpTraceContext || c == OpSeen) {
+		if c.is(request|checkStep|writeStep) == (c == OpTraceContext || c == OpSeen || c == OpCount || c == OpEstimate) {
 			t.Errorf("%s must be a request or a step", constant)
 		}
 		if (row.onNumber != nil) != (row.operand == number) {

@@ -51,6 +51,9 @@ func codeOf(b []byte) OpCode {
 	if c := OpCode(b[4] &^ pastBit); c == OpGet || c == OpScan {
 		return c
 	}
+	if summaryOf(b) != 0 {
+		return OpScan
+	}
 	return OpCode(b[4])
 }
 

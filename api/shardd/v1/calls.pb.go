@@ -35,6 +35,8 @@ const (
 	Call_METHOD_BEGIN        Call_Method = 8
 	Call_METHOD_COMMIT       Call_Method = 9
 	Call_METHOD_CLAIM        Call_Method = 10
+	Call_METHOD_COUNT        Call_Method = 11
+	Call_METHOD_ESTIMATE     Call_Method = 12
 )
 
 // Enum value maps for Call_Method.
@@ -51,6 +53,8 @@ var (
 		8:  "METHOD_BEGIN",
 		9:  "METHOD_COMMIT",
 		10: "METHOD_CLAIM",
+		11: "METHOD_COUNT",
+		12: "METHOD_ESTIMATE",
 	}
 	Call_Method_value = map[string]int32{
 		"METHOD_UNSPECIFIED":  0,
@@ -64,6 +68,8 @@ var (
 		"METHOD_BEGIN":        8,
 		"METHOD_COMMIT":       9,
 		"METHOD_CLAIM":        10,
+		"METHOD_COUNT":        11,
+		"METHOD_ESTIMATE":     12,
 	}
 )
 
@@ -625,7 +631,7 @@ const file_shardd_v1_calls_proto_rawDesc = "" +
 	"\x06cancel\x18\x02 \x03(\x04R\x06cancel\x12#\n" +
 	"\x04seen\x18\x03 \x01(\v2\x0f.shardd.v1.SeenR\x04seen\x12$\n" +
 	"\rauthorization\x18\x04 \x01(\tR\rauthorization\x12\x1a\n" +
-	"\bdescribe\x18\x05 \x01(\bR\bdescribe\"\xa3\x03\n" +
+	"\bdescribe\x18\x05 \x01(\bR\bdescribe\"\xca\x03\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\x06method\x18\x02 \x01(\x0e2\x16.shardd.v1.Call.MethodR\x06method\x12\x18\n" +
@@ -633,7 +639,7 @@ const file_shardd_v1_calls_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\x04 \x01(\rR\ttimeoutMs\x12!\n" +
 	"\flow_priority\x18\x05 \x01(\bR\vlowPriority\x12 \n" +
-	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\"\xdc\x01\n" +
+	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\"\x83\x02\n" +
 	"\x06Method\x12\x16\n" +
 	"\x12METHOD_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -648,7 +654,9 @@ const file_shardd_v1_calls_proto_rawDesc = "" +
 	"\fMETHOD_BEGIN\x10\b\x12\x11\n" +
 	"\rMETHOD_COMMIT\x10\t\x12\x10\n" +
 	"\fMETHOD_CLAIM\x10\n" +
-	"\"\xb4\x01\n" +
+	"\x12\x10\n" +
+	"\fMETHOD_COUNT\x10\v\x12\x13\n" +
+	"\x0fMETHOD_ESTIMATE\x10\f\"\xb4\x01\n" +
 	"\rCallsResponse\x12/\n" +
 	"\aresults\x18\x01 \x03(\v2\x15.shardd.v1.CallResultR\aresults\x12#\n" +
 	"\x04seen\x18\x02 \x01(\v2\x0f.shardd.v1.SeenR\x04seen\x121\n" +

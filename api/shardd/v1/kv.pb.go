@@ -1914,6 +1914,262 @@ func (x *ScanResponse) GetStateToken() []byte {
 	return nil
 }
 
+type CountRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// Exclusive. Empty means the end of the key space.
+	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	// With track, Commit checks the range as after a Scan, and its rows count against the limit of scanned rows.
+	Read          *ReadOptions `protobuf:"bytes,3,opt,name=read,proto3" json:"read,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CountRequest) Reset() {
+	*x = CountRequest{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CountRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CountRequest) ProtoMessage() {}
+
+func (x *CountRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CountRequest.ProtoReflect.Descriptor instead.
+func (*CountRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *CountRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *CountRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *CountRequest) GetRead() *ReadOptions {
+	if x != nil {
+		return x.Read
+	}
+	return nil
+}
+
+// CountResponse covers the keys from start up to next. Its last three fields are as in ScanResponse.
+type CountResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Rows  uint64                 `protobuf:"varint,1,opt,name=rows,proto3" json:"rows,omitempty"`
+	// The size of their keys and values.
+	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Next          []byte `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
+	ReadToken     []byte `protobuf:"bytes,4,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"`
+	StateToken    []byte `protobuf:"bytes,5,opt,name=state_token,json=stateToken,proto3" json:"state_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CountResponse) Reset() {
+	*x = CountResponse{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CountResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CountResponse) ProtoMessage() {}
+
+func (x *CountResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CountResponse.ProtoReflect.Descriptor instead.
+func (*CountResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *CountResponse) GetRows() uint64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *CountResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *CountResponse) GetNext() []byte {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
+func (x *CountResponse) GetReadToken() []byte {
+	if x != nil {
+		return x.ReadToken
+	}
+	return nil
+}
+
+func (x *CountResponse) GetStateToken() []byte {
+	if x != nil {
+		return x.StateToken
+	}
+	return nil
+}
+
+type EstimateRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// Exclusive. Empty means the end of the key space.
+	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	// The number of parts, at most 1000. 0 means 1.
+	Parts         uint32 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EstimateRequest) Reset() {
+	*x = EstimateRequest{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EstimateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EstimateRequest) ProtoMessage() {}
+
+func (x *EstimateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EstimateRequest.ProtoReflect.Descriptor instead.
+func (*EstimateRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *EstimateRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *EstimateRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *EstimateRequest) GetParts() uint32 {
+	if x != nil {
+		return x.Parts
+	}
+	return 0
+}
+
+type EstimateResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// About what Count would return, of no single state.
+	Bytes uint64 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// The start of each part but the first, in ascending order. They need not be keys of rows. A range with few rows has fewer parts.
+	Keys          [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EstimateResponse) Reset() {
+	*x = EstimateResponse{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EstimateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EstimateResponse) ProtoMessage() {}
+
+func (x *EstimateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EstimateResponse.ProtoReflect.Descriptor instead.
+func (*EstimateResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *EstimateResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *EstimateResponse) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 // CommitRequest ends a transaction, which may have read 10,000 keys and scanned 100,000 rows in 2,048 pages. A scan takes
 // at least one page for each shard. The steps and the keys that were read may take 4 MiB together.
 type CommitRequest struct {
@@ -1933,7 +2189,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[25]
+	mi := &file_shardd_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1945,7 +2201,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[25]
+	mi := &file_shardd_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1958,7 +2214,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CommitRequest) GetReadTokens() [][]byte {
@@ -2003,7 +2259,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[26]
+	mi := &file_shardd_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2015,7 +2271,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[26]
+	mi := &file_shardd_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2028,7 +2284,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CommitResponse) GetVersion() uint64 {
@@ -2070,7 +2326,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[27]
+	mi := &file_shardd_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2082,7 +2338,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[27]
+	mi := &file_shardd_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2095,7 +2351,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ClaimRequest) GetReadTokens() [][]byte {
@@ -2136,7 +2392,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[28]
+	mi := &file_shardd_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2404,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[28]
+	mi := &file_shardd_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2417,7 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ClaimResponse) GetClaim() []byte {
@@ -2319,7 +2575,26 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"read_token\x18\x03 \x01(\fR\treadToken\x12\x1f\n" +
 	"\vstate_token\x18\x04 \x01(\fR\n" +
-	"stateToken\"\x91\x01\n" +
+	"stateToken\"b\n" +
+	"\fCountRequest\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12*\n" +
+	"\x04read\x18\x03 \x01(\v2\x16.shardd.v1.ReadOptionsR\x04read\"\x8d\x01\n" +
+	"\rCountResponse\x12\x12\n" +
+	"\x04rows\x18\x01 \x01(\x04R\x04rows\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x12\n" +
+	"\x04next\x18\x03 \x01(\fR\x04next\x12\x1d\n" +
+	"\n" +
+	"read_token\x18\x04 \x01(\fR\treadToken\x12\x1f\n" +
+	"\vstate_token\x18\x05 \x01(\fR\n" +
+	"stateToken\"O\n" +
+	"\x0fEstimateRequest\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x14\n" +
+	"\x05parts\x18\x03 \x01(\rR\x05parts\"<\n" +
+	"\x10EstimateResponse\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\"\x91\x01\n" +
 	"\rCommitRequest\x12\x1f\n" +
 	"\vread_tokens\x18\x01 \x03(\fR\n" +
 	"readTokens\x12*\n" +
@@ -2339,7 +2614,7 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\ahold_ms\x18\x03 \x01(\rR\x06holdMs\x12\x14\n" +
 	"\x05claim\x18\x04 \x01(\fR\x05claim\"%\n" +
 	"\rClaimResponse\x12\x14\n" +
-	"\x05claim\x18\x01 \x01(\fR\x05claim2\xf5\x04\n" +
+	"\x05claim\x18\x01 \x01(\fR\x05claim2\xf6\x05\n" +
 	"\tKVService\x124\n" +
 	"\x03Get\x12\x15.shardd.v1.GetRequest\x1a\x16.shardd.v1.GetResponse\x12C\n" +
 	"\bMultiGet\x12\x1a.shardd.v1.MultiGetRequest\x1a\x1b.shardd.v1.MultiGetResponse\x124\n" +
@@ -2348,6 +2623,8 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\vDeleteRange\x12\x1d.shardd.v1.DeleteRangeRequest\x1a\x1e.shardd.v1.DeleteRangeResponse\x12:\n" +
 	"\x05Batch\x12\x17.shardd.v1.BatchRequest\x1a\x18.shardd.v1.BatchResponse\x127\n" +
 	"\x04Scan\x12\x16.shardd.v1.ScanRequest\x1a\x17.shardd.v1.ScanResponse\x12:\n" +
+	"\x05Count\x12\x17.shardd.v1.CountRequest\x1a\x18.shardd.v1.CountResponse\x12C\n" +
+	"\bEstimate\x12\x1a.shardd.v1.EstimateRequest\x1a\x1b.shardd.v1.EstimateResponse\x12:\n" +
 	"\x05Begin\x12\x17.shardd.v1.BeginRequest\x1a\x18.shardd.v1.BeginResponse\x12=\n" +
 	"\x06Commit\x12\x18.shardd.v1.CommitRequest\x1a\x19.shardd.v1.CommitResponse\x12:\n" +
 	"\x05Claim\x12\x17.shardd.v1.ClaimRequest\x1a\x18.shardd.v1.ClaimResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
@@ -2364,7 +2641,7 @@ func file_shardd_v1_kv_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_kv_proto_rawDescData
 }
 
-var file_shardd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_shardd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_shardd_v1_kv_proto_goTypes = []any{
 	(*ReadOptions)(nil),         // 0: shardd.v1.ReadOptions
 	(*BeginRequest)(nil),        // 1: shardd.v1.BeginRequest
@@ -2391,10 +2668,14 @@ var file_shardd_v1_kv_proto_goTypes = []any{
 	(*ScanRequest)(nil),         // 22: shardd.v1.ScanRequest
 	(*Row)(nil),                 // 23: shardd.v1.Row
 	(*ScanResponse)(nil),        // 24: shardd.v1.ScanResponse
-	(*CommitRequest)(nil),       // 25: shardd.v1.CommitRequest
-	(*CommitResponse)(nil),      // 26: shardd.v1.CommitResponse
-	(*ClaimRequest)(nil),        // 27: shardd.v1.ClaimRequest
-	(*ClaimResponse)(nil),       // 28: shardd.v1.ClaimResponse
+	(*CountRequest)(nil),        // 25: shardd.v1.CountRequest
+	(*CountResponse)(nil),       // 26: shardd.v1.CountResponse
+	(*EstimateRequest)(nil),     // 27: shardd.v1.EstimateRequest
+	(*EstimateResponse)(nil),    // 28: shardd.v1.EstimateResponse
+	(*CommitRequest)(nil),       // 29: shardd.v1.CommitRequest
+	(*CommitResponse)(nil),      // 30: shardd.v1.CommitResponse
+	(*ClaimRequest)(nil),        // 31: shardd.v1.ClaimRequest
+	(*ClaimResponse)(nil),       // 32: shardd.v1.ClaimResponse
 }
 var file_shardd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: shardd.v1.GetRequest.read:type_name -> shardd.v1.ReadOptions
@@ -2409,33 +2690,38 @@ var file_shardd_v1_kv_proto_depIdxs = []int32{
 	13, // 9: shardd.v1.BatchRequest.steps:type_name -> shardd.v1.BatchStep
 	0,  // 10: shardd.v1.ScanRequest.read:type_name -> shardd.v1.ReadOptions
 	23, // 11: shardd.v1.ScanResponse.rows:type_name -> shardd.v1.Row
-	13, // 12: shardd.v1.CommitRequest.steps:type_name -> shardd.v1.BatchStep
-	13, // 13: shardd.v1.ClaimRequest.steps:type_name -> shardd.v1.BatchStep
-	3,  // 14: shardd.v1.KVService.Get:input_type -> shardd.v1.GetRequest
-	5,  // 15: shardd.v1.KVService.MultiGet:input_type -> shardd.v1.MultiGetRequest
-	7,  // 16: shardd.v1.KVService.Put:input_type -> shardd.v1.PutRequest
-	9,  // 17: shardd.v1.KVService.Delete:input_type -> shardd.v1.DeleteRequest
-	11, // 18: shardd.v1.KVService.DeleteRange:input_type -> shardd.v1.DeleteRangeRequest
-	20, // 19: shardd.v1.KVService.Batch:input_type -> shardd.v1.BatchRequest
-	22, // 20: shardd.v1.KVService.Scan:input_type -> shardd.v1.ScanRequest
-	1,  // 21: shardd.v1.KVService.Begin:input_type -> shardd.v1.BeginRequest
-	25, // 22: shardd.v1.KVService.Commit:input_type -> shardd.v1.CommitRequest
-	27, // 23: shardd.v1.KVService.Claim:input_type -> shardd.v1.ClaimRequest
-	4,  // 24: shardd.v1.KVService.Get:output_type -> shardd.v1.GetResponse
-	6,  // 25: shardd.v1.KVService.MultiGet:output_type -> shardd.v1.MultiGetResponse
-	8,  // 26: shardd.v1.KVService.Put:output_type -> shardd.v1.PutResponse
-	10, // 27: shardd.v1.KVService.Delete:output_type -> shardd.v1.DeleteResponse
-	12, // 28: shardd.v1.KVService.DeleteRange:output_type -> shardd.v1.DeleteRangeResponse
-	21, // 29: shardd.v1.KVService.Batch:output_type -> shardd.v1.BatchResponse
-	24, // 30: shardd.v1.KVService.Scan:output_type -> shardd.v1.ScanResponse
-	2,  // 31: shardd.v1.KVService.Begin:output_type -> shardd.v1.BeginResponse
-	26, // 32: shardd.v1.KVService.Commit:output_type -> shardd.v1.CommitResponse
-	28, // 33: shardd.v1.KVService.Claim:output_type -> shardd.v1.ClaimResponse
-	24, // [24:34] is the sub-list for method output_type
-	14, // [14:24] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	0,  // 12: shardd.v1.CountRequest.read:type_name -> shardd.v1.ReadOptions
+	13, // 13: shardd.v1.CommitRequest.steps:type_name -> shardd.v1.BatchStep
+	13, // 14: shardd.v1.ClaimRequest.steps:type_name -> shardd.v1.BatchStep
+	3,  // 15: shardd.v1.KVService.Get:input_type -> shardd.v1.GetRequest
+	5,  // 16: shardd.v1.KVService.MultiGet:input_type -> shardd.v1.MultiGetRequest
+	7,  // 17: shardd.v1.KVService.Put:input_type -> shardd.v1.PutRequest
+	9,  // 18: shardd.v1.KVService.Delete:input_type -> shardd.v1.DeleteRequest
+	11, // 19: shardd.v1.KVService.DeleteRange:input_type -> shardd.v1.DeleteRangeRequest
+	20, // 20: shardd.v1.KVService.Batch:input_type -> shardd.v1.BatchRequest
+	22, // 21: shardd.v1.KVService.Scan:input_type -> shardd.v1.ScanRequest
+	25, // 22: shardd.v1.KVService.Count:input_type -> shardd.v1.CountRequest
+	27, // 23: shardd.v1.KVService.Estimate:input_type -> shardd.v1.EstimateRequest
+	1,  // 24: shardd.v1.KVService.Begin:input_type -> shardd.v1.BeginRequest
+	29, // 25: shardd.v1.KVService.Commit:input_type -> shardd.v1.CommitRequest
+	31, // 26: shardd.v1.KVService.Claim:input_type -> shardd.v1.ClaimRequest
+	4,  // 27: shardd.v1.KVService.Get:output_type -> shardd.v1.GetResponse
+	6,  // 28: shardd.v1.KVService.MultiGet:output_type -> shardd.v1.MultiGetResponse
+	8,  // 29: shardd.v1.KVService.Put:output_type -> shardd.v1.PutResponse
+	10, // 30: shardd.v1.KVService.Delete:output_type -> shardd.v1.DeleteResponse
+	12, // 31: shardd.v1.KVService.DeleteRange:output_type -> shardd.v1.DeleteRangeResponse
+	21, // 32: shardd.v1.KVService.Batch:output_type -> shardd.v1.BatchResponse
+	24, // 33: shardd.v1.KVService.Scan:output_type -> shardd.v1.ScanResponse
+	26, // 34: shardd.v1.KVService.Count:output_type -> shardd.v1.CountResponse
+	28, // 35: shardd.v1.KVService.Estimate:output_type -> shardd.v1.EstimateResponse
+	2,  // 36: shardd.v1.KVService.Begin:output_type -> shardd.v1.BeginResponse
+	30, // 37: shardd.v1.KVService.Commit:output_type -> shardd.v1.CommitResponse
+	32, // 38: shardd.v1.KVService.Claim:output_type -> shardd.v1.ClaimResponse
+	27, // [27:39] is the sub-list for method output_type
+	15, // [15:27] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_kv_proto_init() }
@@ -2475,7 +2761,7 @@ func file_shardd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_kv_proto_rawDesc), len(file_shardd_v1_kv_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

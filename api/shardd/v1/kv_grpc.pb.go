@@ -26,6 +26,8 @@ const (
 	KVService_DeleteRange_FullMethodName = "/shardd.v1.KVService/DeleteRange"
 	KVService_Batch_FullMethodName       = "/shardd.v1.KVService/Batch"
 	KVService_Scan_FullMethodName        = "/shardd.v1.KVService/Scan"
+	KVService_Count_FullMethodName       = "/shardd.v1.KVService/Count"
+	KVService_Estimate_FullMethodName    = "/shardd.v1.KVService/Estimate"
 	KVService_Begin_FullMethodName       = "/shardd.v1.KVService/Begin"
 	KVService_Commit_FullMethodName      = "/shardd.v1.KVService/Commit"
 	KVService_Claim_FullMethodName       = "/shardd.v1.KVService/Claim"
@@ -91,8 +93,14 @@ type KVServiceClient interface {
 	// before the call. To get the next page in the same state, pass on the response's next and state_token. The whole
 	// response has at most 4 MiB.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
+	// Count returns the number and size of the rows that Scan would return. The nodes read all these rows, but send only sums. A
+	// call ends after 5 s, or half the time to its deadline. If the response has next, continue as with Scan, and add the results.
+	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error)
+	// Estimate returns the approximate size of [start, end), and keys that divide it into parts of about equal size. Its cost follows
+	// the number of shards and parts, and not that of rows. The caller needs read permission for the whole range.
+	Estimate(ctx context.Context, in *EstimateRequest, opts ...grpc.CallOption) (*EstimateResponse, error)
 	// Begin fixes a state of the rows, which includes every write that was acknowledged before the call. With the returned
-	// token, any node serves Get, MultiGet and Scan in that state. It takes no locks.
+	// token, any node serves Get, MultiGet, Scan and Count in that state. It takes no locks.
 	Begin(ctx context.Context, in *BeginRequest, opts ...grpc.CallOption) (*BeginResponse, error)
 	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
 	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
@@ -177,6 +185,26 @@ func (c *kVServiceClient) Scan(ctx context.Context, in *ScanRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ScanResponse)
 	err := c.cc.Invoke(ctx, KVService_Scan_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kVServiceClient) Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CountResponse)
+	err := c.cc.Invoke(ctx, KVService_Count_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kVServiceClient) Estimate(ctx context.Context, in *EstimateRequest, opts ...grpc.CallOption) (*EstimateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EstimateResponse)
+	err := c.cc.Invoke(ctx, KVService_Estimate_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -273,8 +301,14 @@ type KVServiceServer interface {
 	// before the call. To get the next page in the same state, pass on the response's next and state_token. The whole
 	// response has at most 4 MiB.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
+	// Count returns the number and size of the rows that Scan would return. The nodes read all these rows, but send only sums. A
+	// call ends after 5 s, or half the time to its deadline. If the response has next, continue as with Scan, and add the results.
+	Count(context.Context, *CountRequest) (*CountResponse, error)
+	// Estimate returns the approximate size of [start, end), and keys that divide it into parts of about equal size. Its cost follows
+	// the number of shards and parts, and not that of rows. The caller needs read permission for the whole range.
+	Estimate(context.Context, *EstimateRequest) (*EstimateResponse, error)
 	// Begin fixes a state of the rows, which includes every write that was acknowledged before the call. With the returned
-	// token, any node serves Get, MultiGet and Scan in that state. It takes no locks.
+	// token, any node serves Get, MultiGet, Scan and Count in that state. It takes no locks.
 	Begin(context.Context, *BeginRequest) (*BeginResponse, error)
 	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
 	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
@@ -315,6 +349,12 @@ func (UnimplementedKVServiceServer) Batch(context.Context, *BatchRequest) (*Batc
 }
 func (UnimplementedKVServiceServer) Scan(context.Context, *ScanRequest) (*ScanResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Scan not implemented")
+}
+func (UnimplementedKVServiceServer) Count(context.Context, *CountRequest) (*CountResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Count not implemented")
+}
+func (UnimplementedKVServiceServer) Estimate(context.Context, *EstimateRequest) (*EstimateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Estimate not implemented")
 }
 func (UnimplementedKVServiceServer) Begin(context.Context, *BeginRequest) (*BeginResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Begin not implemented")
@@ -472,6 +512,42 @@ func _KVService_Scan_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KVService_Count_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CountRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServiceServer).Count(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KVService_Count_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServiceServer).Count(ctx, req.(*CountRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _KVService_Estimate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EstimateRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServiceServer).Estimate(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KVService_Estimate_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServiceServer).Estimate(ctx, req.(*EstimateRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KVService_Begin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(BeginRequest)
 	if err := dec(in); err != nil {
@@ -560,6 +636,14 @@ var KVService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Scan",
 			Handler:    _KVService_Scan_Handler,
+		},
+		{
+			MethodName: "Count",
+			Handler:    _KVService_Count_Handler,
+		},
+		{
+			MethodName: "Estimate",
+			Handler:    _KVService_Estimate_Handler,
 		},
 		{
 			MethodName: "Begin",

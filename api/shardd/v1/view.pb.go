@@ -344,7 +344,10 @@ type ScanViewRequest struct {
 	Reverse  bool   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	KeysOnly bool   `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Fill in expires_unix_ms. A view keeps the rows that expire while it is open, so that time may have passed.
-	WithExpiry    bool `protobuf:"varint,7,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
+	WithExpiry bool `protobuf:"varint,7,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
+	// Return counts in place of rows. It cannot be combined with limit, reverse or keys_only. Before cluster version 9, a page may
+	// still have rows.
+	Count         bool `protobuf:"varint,8,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -428,13 +431,22 @@ func (x *ScanViewRequest) GetWithExpiry() bool {
 	return false
 }
 
+func (x *ScanViewRequest) GetCount() bool {
+	if x != nil {
+		return x.Count
+	}
+	return false
+}
+
 type ScanViewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Rows  []*Row                 `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
 	// Set if more rows may follow, even after an empty page: the start of the next page, or its end in a reverse scan.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	// True if the rows carry their expiry times.
-	WithExpiry    bool `protobuf:"varint,3,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
+	WithExpiry bool `protobuf:"varint,3,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
+	// With count: together they cover the rows of this page.
+	Counts        []*RowCount `protobuf:"bytes,4,rep,name=counts,proto3" json:"counts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,6 +502,75 @@ func (x *ScanViewResponse) GetWithExpiry() bool {
 	return false
 }
 
+func (x *ScanViewResponse) GetCounts() []*RowCount {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+// RowCount sums up consecutive rows.
+type RowCount struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	LastKey []byte                 `protobuf:"bytes,1,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
+	Rows    uint64                 `protobuf:"varint,2,opt,name=rows,proto3" json:"rows,omitempty"`
+	// The size of their keys and values.
+	Bytes         uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RowCount) Reset() {
+	*x = RowCount{}
+	mi := &file_shardd_v1_view_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RowCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RowCount) ProtoMessage() {}
+
+func (x *RowCount) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_view_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RowCount.ProtoReflect.Descriptor instead.
+func (*RowCount) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *RowCount) GetLastKey() []byte {
+	if x != nil {
+		return x.LastKey
+	}
+	return nil
+}
+
+func (x *RowCount) GetRows() uint64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *RowCount) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type RenewViewRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
@@ -499,7 +580,7 @@ type RenewViewRequest struct {
 
 func (x *RenewViewRequest) Reset() {
 	*x = RenewViewRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[7]
+	mi := &file_shardd_v1_view_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +592,7 @@ func (x *RenewViewRequest) String() string {
 func (*RenewViewRequest) ProtoMessage() {}
 
 func (x *RenewViewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[7]
+	mi := &file_shardd_v1_view_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +605,7 @@ func (x *RenewViewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewViewRequest.ProtoReflect.Descriptor instead.
 func (*RenewViewRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RenewViewRequest) GetViewId() string {
@@ -542,7 +623,7 @@ type RenewViewResponse struct {
 
 func (x *RenewViewResponse) Reset() {
 	*x = RenewViewResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[8]
+	mi := &file_shardd_v1_view_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +635,7 @@ func (x *RenewViewResponse) String() string {
 func (*RenewViewResponse) ProtoMessage() {}
 
 func (x *RenewViewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[8]
+	mi := &file_shardd_v1_view_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -567,7 +648,7 @@ func (x *RenewViewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewViewResponse.ProtoReflect.Descriptor instead.
 func (*RenewViewResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{9}
 }
 
 type CloseViewRequest struct {
@@ -579,7 +660,7 @@ type CloseViewRequest struct {
 
 func (x *CloseViewRequest) Reset() {
 	*x = CloseViewRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[9]
+	mi := &file_shardd_v1_view_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -591,7 +672,7 @@ func (x *CloseViewRequest) String() string {
 func (*CloseViewRequest) ProtoMessage() {}
 
 func (x *CloseViewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[9]
+	mi := &file_shardd_v1_view_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -604,7 +685,7 @@ func (x *CloseViewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseViewRequest.ProtoReflect.Descriptor instead.
 func (*CloseViewRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CloseViewRequest) GetViewId() string {
@@ -622,7 +703,7 @@ type CloseViewResponse struct {
 
 func (x *CloseViewResponse) Reset() {
 	*x = CloseViewResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[10]
+	mi := &file_shardd_v1_view_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -634,7 +715,7 @@ func (x *CloseViewResponse) String() string {
 func (*CloseViewResponse) ProtoMessage() {}
 
 func (x *CloseViewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[10]
+	mi := &file_shardd_v1_view_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -647,7 +728,7 @@ func (x *CloseViewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseViewResponse.ProtoReflect.Descriptor instead.
 func (*CloseViewResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{11}
 }
 
 type ListViewsRequest struct {
@@ -658,7 +739,7 @@ type ListViewsRequest struct {
 
 func (x *ListViewsRequest) Reset() {
 	*x = ListViewsRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[11]
+	mi := &file_shardd_v1_view_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -670,7 +751,7 @@ func (x *ListViewsRequest) String() string {
 func (*ListViewsRequest) ProtoMessage() {}
 
 func (x *ListViewsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[11]
+	mi := &file_shardd_v1_view_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +764,7 @@ func (x *ListViewsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListViewsRequest.ProtoReflect.Descriptor instead.
 func (*ListViewsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{12}
 }
 
 type ListViewsResponse struct {
@@ -697,7 +778,7 @@ type ListViewsResponse struct {
 
 func (x *ListViewsResponse) Reset() {
 	*x = ListViewsResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[12]
+	mi := &file_shardd_v1_view_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +790,7 @@ func (x *ListViewsResponse) String() string {
 func (*ListViewsResponse) ProtoMessage() {}
 
 func (x *ListViewsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[12]
+	mi := &file_shardd_v1_view_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +803,7 @@ func (x *ListViewsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListViewsResponse.ProtoReflect.Descriptor instead.
 func (*ListViewsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListViewsResponse) GetViews() []*ViewInfo {
@@ -759,7 +840,7 @@ type ViewInfo struct {
 
 func (x *ViewInfo) Reset() {
 	*x = ViewInfo{}
-	mi := &file_shardd_v1_view_proto_msgTypes[13]
+	mi := &file_shardd_v1_view_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -771,7 +852,7 @@ func (x *ViewInfo) String() string {
 func (*ViewInfo) ProtoMessage() {}
 
 func (x *ViewInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[13]
+	mi := &file_shardd_v1_view_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -784,7 +865,7 @@ func (x *ViewInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ViewInfo.ProtoReflect.Descriptor instead.
 func (*ViewInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ViewInfo) GetViewId() string {
@@ -853,7 +934,7 @@ type SurveyShardsRequest struct {
 
 func (x *SurveyShardsRequest) Reset() {
 	*x = SurveyShardsRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[14]
+	mi := &file_shardd_v1_view_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +946,7 @@ func (x *SurveyShardsRequest) String() string {
 func (*SurveyShardsRequest) ProtoMessage() {}
 
 func (x *SurveyShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[14]
+	mi := &file_shardd_v1_view_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +959,7 @@ func (x *SurveyShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyShardsRequest.ProtoReflect.Descriptor instead.
 func (*SurveyShardsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SurveyShardsRequest) GetRanges() []*ViewRange {
@@ -931,7 +1012,7 @@ type SurveyShardsResponse struct {
 
 func (x *SurveyShardsResponse) Reset() {
 	*x = SurveyShardsResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[15]
+	mi := &file_shardd_v1_view_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1024,7 @@ func (x *SurveyShardsResponse) String() string {
 func (*SurveyShardsResponse) ProtoMessage() {}
 
 func (x *SurveyShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[15]
+	mi := &file_shardd_v1_view_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1037,7 @@ func (x *SurveyShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyShardsResponse.ProtoReflect.Descriptor instead.
 func (*SurveyShardsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SurveyShardsResponse) GetShards() []*HeldShard {
@@ -1002,7 +1083,7 @@ type HeldShard struct {
 
 func (x *HeldShard) Reset() {
 	*x = HeldShard{}
-	mi := &file_shardd_v1_view_proto_msgTypes[16]
+	mi := &file_shardd_v1_view_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1014,7 +1095,7 @@ func (x *HeldShard) String() string {
 func (*HeldShard) ProtoMessage() {}
 
 func (x *HeldShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[16]
+	mi := &file_shardd_v1_view_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1027,7 +1108,7 @@ func (x *HeldShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldShard.ProtoReflect.Descriptor instead.
 func (*HeldShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HeldShard) GetEncodedDescriptor() []byte {
@@ -1082,7 +1163,7 @@ type HeldPart struct {
 
 func (x *HeldPart) Reset() {
 	*x = HeldPart{}
-	mi := &file_shardd_v1_view_proto_msgTypes[17]
+	mi := &file_shardd_v1_view_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1175,7 @@ func (x *HeldPart) String() string {
 func (*HeldPart) ProtoMessage() {}
 
 func (x *HeldPart) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[17]
+	mi := &file_shardd_v1_view_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,7 +1188,7 @@ func (x *HeldPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldPart.ProtoReflect.Descriptor instead.
 func (*HeldPart) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *HeldPart) GetRecord() []byte {
@@ -1150,7 +1231,7 @@ type DrainShardsRequest struct {
 
 func (x *DrainShardsRequest) Reset() {
 	*x = DrainShardsRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[18]
+	mi := &file_shardd_v1_view_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1162,7 +1243,7 @@ func (x *DrainShardsRequest) String() string {
 func (*DrainShardsRequest) ProtoMessage() {}
 
 func (x *DrainShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[18]
+	mi := &file_shardd_v1_view_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1175,7 +1256,7 @@ func (x *DrainShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainShardsRequest.ProtoReflect.Descriptor instead.
 func (*DrainShardsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DrainShardsRequest) GetViewId() string {
@@ -1207,7 +1288,7 @@ type DrainShardsResponse struct {
 
 func (x *DrainShardsResponse) Reset() {
 	*x = DrainShardsResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[19]
+	mi := &file_shardd_v1_view_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1219,7 +1300,7 @@ func (x *DrainShardsResponse) String() string {
 func (*DrainShardsResponse) ProtoMessage() {}
 
 func (x *DrainShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[19]
+	mi := &file_shardd_v1_view_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1232,7 +1313,7 @@ func (x *DrainShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainShardsResponse.ProtoReflect.Descriptor instead.
 func (*DrainShardsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{20}
 }
 
 type HoldShardsRequest struct {
@@ -1251,7 +1332,7 @@ type HoldShardsRequest struct {
 
 func (x *HoldShardsRequest) Reset() {
 	*x = HoldShardsRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[20]
+	mi := &file_shardd_v1_view_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1344,7 @@ func (x *HoldShardsRequest) String() string {
 func (*HoldShardsRequest) ProtoMessage() {}
 
 func (x *HoldShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[20]
+	mi := &file_shardd_v1_view_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1357,7 @@ func (x *HoldShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldShardsRequest.ProtoReflect.Descriptor instead.
 func (*HoldShardsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HoldShardsRequest) GetViewId() string {
@@ -1330,7 +1411,7 @@ type HoldShardsResponse struct {
 
 func (x *HoldShardsResponse) Reset() {
 	*x = HoldShardsResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[21]
+	mi := &file_shardd_v1_view_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1342,7 +1423,7 @@ func (x *HoldShardsResponse) String() string {
 func (*HoldShardsResponse) ProtoMessage() {}
 
 func (x *HoldShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[21]
+	mi := &file_shardd_v1_view_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1355,7 +1436,7 @@ func (x *HoldShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldShardsResponse.ProtoReflect.Descriptor instead.
 func (*HoldShardsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *HoldShardsResponse) GetShards() []*HeldShard {
@@ -1398,7 +1479,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_shardd_v1_view_proto_msgTypes[22]
+	mi := &file_shardd_v1_view_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1410,7 +1491,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[22]
+	mi := &file_shardd_v1_view_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1423,7 +1504,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShardPosition) GetShardId() uint64 {
@@ -1462,7 +1543,7 @@ type PinShardsRequest struct {
 
 func (x *PinShardsRequest) Reset() {
 	*x = PinShardsRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[23]
+	mi := &file_shardd_v1_view_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1474,7 +1555,7 @@ func (x *PinShardsRequest) String() string {
 func (*PinShardsRequest) ProtoMessage() {}
 
 func (x *PinShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[23]
+	mi := &file_shardd_v1_view_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1487,7 +1568,7 @@ func (x *PinShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinShardsRequest.ProtoReflect.Descriptor instead.
 func (*PinShardsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PinShardsRequest) GetViewId() string {
@@ -1529,7 +1610,7 @@ type PinShardsResponse struct {
 
 func (x *PinShardsResponse) Reset() {
 	*x = PinShardsResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[24]
+	mi := &file_shardd_v1_view_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1541,7 +1622,7 @@ func (x *PinShardsResponse) String() string {
 func (*PinShardsResponse) ProtoMessage() {}
 
 func (x *PinShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[24]
+	mi := &file_shardd_v1_view_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1554,7 +1635,7 @@ func (x *PinShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinShardsResponse.ProtoReflect.Descriptor instead.
 func (*PinShardsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PinShardsResponse) GetShardIds() []uint64 {
@@ -1580,7 +1661,7 @@ type ReleaseShardsRequest struct {
 
 func (x *ReleaseShardsRequest) Reset() {
 	*x = ReleaseShardsRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[25]
+	mi := &file_shardd_v1_view_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1592,7 +1673,7 @@ func (x *ReleaseShardsRequest) String() string {
 func (*ReleaseShardsRequest) ProtoMessage() {}
 
 func (x *ReleaseShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[25]
+	mi := &file_shardd_v1_view_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1605,7 +1686,7 @@ func (x *ReleaseShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseShardsRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseShardsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReleaseShardsRequest) GetViewId() string {
@@ -1624,7 +1705,7 @@ type ReleaseShardsResponse struct {
 
 func (x *ReleaseShardsResponse) Reset() {
 	*x = ReleaseShardsResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[26]
+	mi := &file_shardd_v1_view_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1717,7 @@ func (x *ReleaseShardsResponse) String() string {
 func (*ReleaseShardsResponse) ProtoMessage() {}
 
 func (x *ReleaseShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[26]
+	mi := &file_shardd_v1_view_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1730,7 @@ func (x *ReleaseShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseShardsResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseShardsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReleaseShardsResponse) GetHeldUs() uint64 {
@@ -1683,7 +1764,7 @@ type ViewPlan struct {
 
 func (x *ViewPlan) Reset() {
 	*x = ViewPlan{}
-	mi := &file_shardd_v1_view_proto_msgTypes[27]
+	mi := &file_shardd_v1_view_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1776,7 @@ func (x *ViewPlan) String() string {
 func (*ViewPlan) ProtoMessage() {}
 
 func (x *ViewPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[27]
+	mi := &file_shardd_v1_view_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1789,7 @@ func (x *ViewPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ViewPlan.ProtoReflect.Descriptor instead.
 func (*ViewPlan) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ViewPlan) GetViewId() string {
@@ -1800,7 +1881,7 @@ type ViewShard struct {
 
 func (x *ViewShard) Reset() {
 	*x = ViewShard{}
-	mi := &file_shardd_v1_view_proto_msgTypes[28]
+	mi := &file_shardd_v1_view_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1893,7 @@ func (x *ViewShard) String() string {
 func (*ViewShard) ProtoMessage() {}
 
 func (x *ViewShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[28]
+	mi := &file_shardd_v1_view_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1906,7 @@ func (x *ViewShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ViewShard.ProtoReflect.Descriptor instead.
 func (*ViewShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ViewShard) GetShardId() uint64 {
@@ -1891,7 +1972,7 @@ type CountedPart struct {
 
 func (x *CountedPart) Reset() {
 	*x = CountedPart{}
-	mi := &file_shardd_v1_view_proto_msgTypes[29]
+	mi := &file_shardd_v1_view_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +1984,7 @@ func (x *CountedPart) String() string {
 func (*CountedPart) ProtoMessage() {}
 
 func (x *CountedPart) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[29]
+	mi := &file_shardd_v1_view_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +1997,7 @@ func (x *CountedPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountedPart.ProtoReflect.Descriptor instead.
 func (*CountedPart) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CountedPart) GetName() []byte {
@@ -1958,7 +2039,7 @@ type PublishPlanRequest struct {
 
 func (x *PublishPlanRequest) Reset() {
 	*x = PublishPlanRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[30]
+	mi := &file_shardd_v1_view_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2051,7 @@ func (x *PublishPlanRequest) String() string {
 func (*PublishPlanRequest) ProtoMessage() {}
 
 func (x *PublishPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[30]
+	mi := &file_shardd_v1_view_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2064,7 @@ func (x *PublishPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishPlanRequest.ProtoReflect.Descriptor instead.
 func (*PublishPlanRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PublishPlanRequest) GetPlan() *ViewPlan {
@@ -2008,7 +2089,7 @@ type PublishPlanResponse struct {
 
 func (x *PublishPlanResponse) Reset() {
 	*x = PublishPlanResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[31]
+	mi := &file_shardd_v1_view_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2020,7 +2101,7 @@ func (x *PublishPlanResponse) String() string {
 func (*PublishPlanResponse) ProtoMessage() {}
 
 func (x *PublishPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[31]
+	mi := &file_shardd_v1_view_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2033,7 +2114,7 @@ func (x *PublishPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishPlanResponse.ProtoReflect.Descriptor instead.
 func (*PublishPlanResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{32}
 }
 
 type FetchPlanRequest struct {
@@ -2050,7 +2131,7 @@ type FetchPlanRequest struct {
 
 func (x *FetchPlanRequest) Reset() {
 	*x = FetchPlanRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[32]
+	mi := &file_shardd_v1_view_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2143,7 @@ func (x *FetchPlanRequest) String() string {
 func (*FetchPlanRequest) ProtoMessage() {}
 
 func (x *FetchPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[32]
+	mi := &file_shardd_v1_view_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2156,7 @@ func (x *FetchPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchPlanRequest.ProtoReflect.Descriptor instead.
 func (*FetchPlanRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FetchPlanRequest) GetViewId() string {
@@ -2122,7 +2203,7 @@ type FetchPlanResponse struct {
 
 func (x *FetchPlanResponse) Reset() {
 	*x = FetchPlanResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[33]
+	mi := &file_shardd_v1_view_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2134,7 +2215,7 @@ func (x *FetchPlanResponse) String() string {
 func (*FetchPlanResponse) ProtoMessage() {}
 
 func (x *FetchPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[33]
+	mi := &file_shardd_v1_view_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2147,7 +2228,7 @@ func (x *FetchPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchPlanResponse.ProtoReflect.Descriptor instead.
 func (*FetchPlanResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FetchPlanResponse) GetPlan() *ViewPlan {
@@ -2172,7 +2253,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[34]
+	mi := &file_shardd_v1_view_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2184,7 +2265,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[34]
+	mi := &file_shardd_v1_view_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2197,7 +2278,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReadCopyRequest) GetGet() *GetInViewRequest {
@@ -2243,7 +2324,7 @@ type ReadCopyResponse struct {
 
 func (x *ReadCopyResponse) Reset() {
 	*x = ReadCopyResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[35]
+	mi := &file_shardd_v1_view_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2336,7 @@ func (x *ReadCopyResponse) String() string {
 func (*ReadCopyResponse) ProtoMessage() {}
 
 func (x *ReadCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[35]
+	mi := &file_shardd_v1_view_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2349,7 @@ func (x *ReadCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyResponse.ProtoReflect.Descriptor instead.
 func (*ReadCopyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReadCopyResponse) GetGet() *GetInViewResponse {
@@ -2319,7 +2400,7 @@ type CopiedRow struct {
 
 func (x *CopiedRow) Reset() {
 	*x = CopiedRow{}
-	mi := &file_shardd_v1_view_proto_msgTypes[36]
+	mi := &file_shardd_v1_view_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2331,7 +2412,7 @@ func (x *CopiedRow) String() string {
 func (*CopiedRow) ProtoMessage() {}
 
 func (x *CopiedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[36]
+	mi := &file_shardd_v1_view_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2344,7 +2425,7 @@ func (x *CopiedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiedRow.ProtoReflect.Descriptor instead.
 func (*CopiedRow) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CopiedRow) GetKey() []byte {
@@ -2386,7 +2467,7 @@ type DescribeCopyRequest struct {
 
 func (x *DescribeCopyRequest) Reset() {
 	*x = DescribeCopyRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[37]
+	mi := &file_shardd_v1_view_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2479,7 @@ func (x *DescribeCopyRequest) String() string {
 func (*DescribeCopyRequest) ProtoMessage() {}
 
 func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[37]
+	mi := &file_shardd_v1_view_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2492,7 @@ func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCopyRequest.ProtoReflect.Descriptor instead.
 func (*DescribeCopyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DescribeCopyRequest) GetViewId() string {
@@ -2441,7 +2522,7 @@ type CopiedShard struct {
 
 func (x *CopiedShard) Reset() {
 	*x = CopiedShard{}
-	mi := &file_shardd_v1_view_proto_msgTypes[38]
+	mi := &file_shardd_v1_view_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2453,7 +2534,7 @@ func (x *CopiedShard) String() string {
 func (*CopiedShard) ProtoMessage() {}
 
 func (x *CopiedShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[38]
+	mi := &file_shardd_v1_view_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2466,7 +2547,7 @@ func (x *CopiedShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiedShard.ProtoReflect.Descriptor instead.
 func (*CopiedShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CopiedShard) GetPosition() uint32 {
@@ -2500,7 +2581,7 @@ type RenewCopyRequest struct {
 
 func (x *RenewCopyRequest) Reset() {
 	*x = RenewCopyRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[39]
+	mi := &file_shardd_v1_view_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2512,7 +2593,7 @@ func (x *RenewCopyRequest) String() string {
 func (*RenewCopyRequest) ProtoMessage() {}
 
 func (x *RenewCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[39]
+	mi := &file_shardd_v1_view_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2525,7 +2606,7 @@ func (x *RenewCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewCopyRequest.ProtoReflect.Descriptor instead.
 func (*RenewCopyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{39}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RenewCopyRequest) GetViewId() string {
@@ -2552,7 +2633,7 @@ type RenewCopyResponse struct {
 
 func (x *RenewCopyResponse) Reset() {
 	*x = RenewCopyResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[40]
+	mi := &file_shardd_v1_view_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +2645,7 @@ func (x *RenewCopyResponse) String() string {
 func (*RenewCopyResponse) ProtoMessage() {}
 
 func (x *RenewCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[40]
+	mi := &file_shardd_v1_view_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +2658,7 @@ func (x *RenewCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewCopyResponse.ProtoReflect.Descriptor instead.
 func (*RenewCopyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{40}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RenewCopyResponse) GetPositions() []uint32 {
@@ -2598,7 +2679,7 @@ type DropCopyRequest struct {
 
 func (x *DropCopyRequest) Reset() {
 	*x = DropCopyRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[41]
+	mi := &file_shardd_v1_view_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2691,7 @@ func (x *DropCopyRequest) String() string {
 func (*DropCopyRequest) ProtoMessage() {}
 
 func (x *DropCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[41]
+	mi := &file_shardd_v1_view_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2704,7 @@ func (x *DropCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropCopyRequest.ProtoReflect.Descriptor instead.
 func (*DropCopyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{41}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DropCopyRequest) GetViewId() string {
@@ -2649,7 +2730,7 @@ type DropCopyResponse struct {
 
 func (x *DropCopyResponse) Reset() {
 	*x = DropCopyResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[42]
+	mi := &file_shardd_v1_view_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2661,7 +2742,7 @@ func (x *DropCopyResponse) String() string {
 func (*DropCopyResponse) ProtoMessage() {}
 
 func (x *DropCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[42]
+	mi := &file_shardd_v1_view_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2674,7 +2755,7 @@ func (x *DropCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropCopyResponse.ProtoReflect.Descriptor instead.
 func (*DropCopyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{42}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DropCopyResponse) GetHeldUs() uint64 {
@@ -2692,7 +2773,7 @@ type ListCopiesRequest struct {
 
 func (x *ListCopiesRequest) Reset() {
 	*x = ListCopiesRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[43]
+	mi := &file_shardd_v1_view_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2704,7 +2785,7 @@ func (x *ListCopiesRequest) String() string {
 func (*ListCopiesRequest) ProtoMessage() {}
 
 func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[43]
+	mi := &file_shardd_v1_view_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2717,7 +2798,7 @@ func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ListCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{43}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{44}
 }
 
 type ListCopiesResponse struct {
@@ -2729,7 +2810,7 @@ type ListCopiesResponse struct {
 
 func (x *ListCopiesResponse) Reset() {
 	*x = ListCopiesResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[44]
+	mi := &file_shardd_v1_view_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +2822,7 @@ func (x *ListCopiesResponse) String() string {
 func (*ListCopiesResponse) ProtoMessage() {}
 
 func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[44]
+	mi := &file_shardd_v1_view_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +2835,7 @@ func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ListCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{44}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListCopiesResponse) GetViews() []*ViewInfo {
@@ -2791,7 +2872,7 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\"S\n" +
 	"\x11GetInViewResponse\x12\"\n" +
 	"\x04rows\x18\x01 \x03(\v2\x0e.shardd.v1.RowR\x04rows\x12\x1a\n" +
-	"\banswered\x18\x02 \x01(\rR\banswered\"\xc0\x01\n" +
+	"\banswered\x18\x02 \x01(\rR\banswered\"\xd6\x01\n" +
 	"\x0fScanViewRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -2800,12 +2881,18 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1b\n" +
 	"\tkeys_only\x18\x06 \x01(\bR\bkeysOnly\x12\x1f\n" +
 	"\vwith_expiry\x18\a \x01(\bR\n" +
-	"withExpiry\"k\n" +
+	"withExpiry\x12\x14\n" +
+	"\x05count\x18\b \x01(\bR\x05count\"\x98\x01\n" +
 	"\x10ScanViewResponse\x12\"\n" +
 	"\x04rows\x18\x01 \x03(\v2\x0e.shardd.v1.RowR\x04rows\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04next\x12\x1f\n" +
 	"\vwith_expiry\x18\x03 \x01(\bR\n" +
-	"withExpiry\"+\n" +
+	"withExpiry\x12+\n" +
+	"\x06counts\x18\x04 \x03(\v2\x13.shardd.v1.RowCountR\x06counts\"O\n" +
+	"\bRowCount\x12\x19\n" +
+	"\blast_key\x18\x01 \x01(\fR\alastKey\x12\x12\n" +
+	"\x04rows\x18\x02 \x01(\x04R\x04rows\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"+\n" +
 	"\x10RenewViewRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\"\x13\n" +
 	"\x11RenewViewResponse\"+\n" +
@@ -2990,7 +3077,7 @@ func file_shardd_v1_view_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_view_proto_rawDescData
 }
 
-var file_shardd_v1_view_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_shardd_v1_view_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_shardd_v1_view_proto_goTypes = []any{
 	(*ViewRange)(nil),             // 0: shardd.v1.ViewRange
 	(*OpenViewRequest)(nil),       // 1: shardd.v1.OpenViewRequest
@@ -2999,117 +3086,119 @@ var file_shardd_v1_view_proto_goTypes = []any{
 	(*GetInViewResponse)(nil),     // 4: shardd.v1.GetInViewResponse
 	(*ScanViewRequest)(nil),       // 5: shardd.v1.ScanViewRequest
 	(*ScanViewResponse)(nil),      // 6: shardd.v1.ScanViewResponse
-	(*RenewViewRequest)(nil),      // 7: shardd.v1.RenewViewRequest
-	(*RenewViewResponse)(nil),     // 8: shardd.v1.RenewViewResponse
-	(*CloseViewRequest)(nil),      // 9: shardd.v1.CloseViewRequest
-	(*CloseViewResponse)(nil),     // 10: shardd.v1.CloseViewResponse
-	(*ListViewsRequest)(nil),      // 11: shardd.v1.ListViewsRequest
-	(*ListViewsResponse)(nil),     // 12: shardd.v1.ListViewsResponse
-	(*ViewInfo)(nil),              // 13: shardd.v1.ViewInfo
-	(*SurveyShardsRequest)(nil),   // 14: shardd.v1.SurveyShardsRequest
-	(*SurveyShardsResponse)(nil),  // 15: shardd.v1.SurveyShardsResponse
-	(*HeldShard)(nil),             // 16: shardd.v1.HeldShard
-	(*HeldPart)(nil),              // 17: shardd.v1.HeldPart
-	(*DrainShardsRequest)(nil),    // 18: shardd.v1.DrainShardsRequest
-	(*DrainShardsResponse)(nil),   // 19: shardd.v1.DrainShardsResponse
-	(*HoldShardsRequest)(nil),     // 20: shardd.v1.HoldShardsRequest
-	(*HoldShardsResponse)(nil),    // 21: shardd.v1.HoldShardsResponse
-	(*ShardPosition)(nil),         // 22: shardd.v1.ShardPosition
-	(*PinShardsRequest)(nil),      // 23: shardd.v1.PinShardsRequest
-	(*PinShardsResponse)(nil),     // 24: shardd.v1.PinShardsResponse
-	(*ReleaseShardsRequest)(nil),  // 25: shardd.v1.ReleaseShardsRequest
-	(*ReleaseShardsResponse)(nil), // 26: shardd.v1.ReleaseShardsResponse
-	(*ViewPlan)(nil),              // 27: shardd.v1.ViewPlan
-	(*ViewShard)(nil),             // 28: shardd.v1.ViewShard
-	(*CountedPart)(nil),           // 29: shardd.v1.CountedPart
-	(*PublishPlanRequest)(nil),    // 30: shardd.v1.PublishPlanRequest
-	(*PublishPlanResponse)(nil),   // 31: shardd.v1.PublishPlanResponse
-	(*FetchPlanRequest)(nil),      // 32: shardd.v1.FetchPlanRequest
-	(*FetchPlanResponse)(nil),     // 33: shardd.v1.FetchPlanResponse
-	(*ReadCopyRequest)(nil),       // 34: shardd.v1.ReadCopyRequest
-	(*ReadCopyResponse)(nil),      // 35: shardd.v1.ReadCopyResponse
-	(*CopiedRow)(nil),             // 36: shardd.v1.CopiedRow
-	(*DescribeCopyRequest)(nil),   // 37: shardd.v1.DescribeCopyRequest
-	(*CopiedShard)(nil),           // 38: shardd.v1.CopiedShard
-	(*RenewCopyRequest)(nil),      // 39: shardd.v1.RenewCopyRequest
-	(*RenewCopyResponse)(nil),     // 40: shardd.v1.RenewCopyResponse
-	(*DropCopyRequest)(nil),       // 41: shardd.v1.DropCopyRequest
-	(*DropCopyResponse)(nil),      // 42: shardd.v1.DropCopyResponse
-	(*ListCopiesRequest)(nil),     // 43: shardd.v1.ListCopiesRequest
-	(*ListCopiesResponse)(nil),    // 44: shardd.v1.ListCopiesResponse
-	nil,                           // 45: shardd.v1.OpenViewResponse.PhaseUsEntry
-	nil,                           // 46: shardd.v1.ViewInfo.KeptBytesEntry
-	(*Row)(nil),                   // 47: shardd.v1.Row
+	(*RowCount)(nil),              // 7: shardd.v1.RowCount
+	(*RenewViewRequest)(nil),      // 8: shardd.v1.RenewViewRequest
+	(*RenewViewResponse)(nil),     // 9: shardd.v1.RenewViewResponse
+	(*CloseViewRequest)(nil),      // 10: shardd.v1.CloseViewRequest
+	(*CloseViewResponse)(nil),     // 11: shardd.v1.CloseViewResponse
+	(*ListViewsRequest)(nil),      // 12: shardd.v1.ListViewsRequest
+	(*ListViewsResponse)(nil),     // 13: shardd.v1.ListViewsResponse
+	(*ViewInfo)(nil),              // 14: shardd.v1.ViewInfo
+	(*SurveyShardsRequest)(nil),   // 15: shardd.v1.SurveyShardsRequest
+	(*SurveyShardsResponse)(nil),  // 16: shardd.v1.SurveyShardsResponse
+	(*HeldShard)(nil),             // 17: shardd.v1.HeldShard
+	(*HeldPart)(nil),              // 18: shardd.v1.HeldPart
+	(*DrainShardsRequest)(nil),    // 19: shardd.v1.DrainShardsRequest
+	(*DrainShardsResponse)(nil),   // 20: shardd.v1.DrainShardsResponse
+	(*HoldShardsRequest)(nil),     // 21: shardd.v1.HoldShardsRequest
+	(*HoldShardsResponse)(nil),    // 22: shardd.v1.HoldShardsResponse
+	(*ShardPosition)(nil),         // 23: shardd.v1.ShardPosition
+	(*PinShardsRequest)(nil),      // 24: shardd.v1.PinShardsRequest
+	(*PinShardsResponse)(nil),     // 25: shardd.v1.PinShardsResponse
+	(*ReleaseShardsRequest)(nil),  // 26: shardd.v1.ReleaseShardsRequest
+	(*ReleaseShardsResponse)(nil), // 27: shardd.v1.ReleaseShardsResponse
+	(*ViewPlan)(nil),              // 28: shardd.v1.ViewPlan
+	(*ViewShard)(nil),             // 29: shardd.v1.ViewShard
+	(*CountedPart)(nil),           // 30: shardd.v1.CountedPart
+	(*PublishPlanRequest)(nil),    // 31: shardd.v1.PublishPlanRequest
+	(*PublishPlanResponse)(nil),   // 32: shardd.v1.PublishPlanResponse
+	(*FetchPlanRequest)(nil),      // 33: shardd.v1.FetchPlanRequest
+	(*FetchPlanResponse)(nil),     // 34: shardd.v1.FetchPlanResponse
+	(*ReadCopyRequest)(nil),       // 35: shardd.v1.ReadCopyRequest
+	(*ReadCopyResponse)(nil),      // 36: shardd.v1.ReadCopyResponse
+	(*CopiedRow)(nil),             // 37: shardd.v1.CopiedRow
+	(*DescribeCopyRequest)(nil),   // 38: shardd.v1.DescribeCopyRequest
+	(*CopiedShard)(nil),           // 39: shardd.v1.CopiedShard
+	(*RenewCopyRequest)(nil),      // 40: shardd.v1.RenewCopyRequest
+	(*RenewCopyResponse)(nil),     // 41: shardd.v1.RenewCopyResponse
+	(*DropCopyRequest)(nil),       // 42: shardd.v1.DropCopyRequest
+	(*DropCopyResponse)(nil),      // 43: shardd.v1.DropCopyResponse
+	(*ListCopiesRequest)(nil),     // 44: shardd.v1.ListCopiesRequest
+	(*ListCopiesResponse)(nil),    // 45: shardd.v1.ListCopiesResponse
+	nil,                           // 46: shardd.v1.OpenViewResponse.PhaseUsEntry
+	nil,                           // 47: shardd.v1.ViewInfo.KeptBytesEntry
+	(*Row)(nil),                   // 48: shardd.v1.Row
 }
 var file_shardd_v1_view_proto_depIdxs = []int32{
 	0,  // 0: shardd.v1.OpenViewRequest.ranges:type_name -> shardd.v1.ViewRange
-	45, // 1: shardd.v1.OpenViewResponse.phase_us:type_name -> shardd.v1.OpenViewResponse.PhaseUsEntry
-	47, // 2: shardd.v1.GetInViewResponse.rows:type_name -> shardd.v1.Row
-	47, // 3: shardd.v1.ScanViewResponse.rows:type_name -> shardd.v1.Row
-	13, // 4: shardd.v1.ListViewsResponse.views:type_name -> shardd.v1.ViewInfo
-	0,  // 5: shardd.v1.ViewInfo.ranges:type_name -> shardd.v1.ViewRange
-	46, // 6: shardd.v1.ViewInfo.kept_bytes:type_name -> shardd.v1.ViewInfo.KeptBytesEntry
-	0,  // 7: shardd.v1.SurveyShardsRequest.ranges:type_name -> shardd.v1.ViewRange
-	0,  // 8: shardd.v1.SurveyShardsRequest.missing:type_name -> shardd.v1.ViewRange
-	16, // 9: shardd.v1.SurveyShardsResponse.shards:type_name -> shardd.v1.HeldShard
-	17, // 10: shardd.v1.HeldShard.parts:type_name -> shardd.v1.HeldPart
-	0,  // 11: shardd.v1.DrainShardsRequest.ranges:type_name -> shardd.v1.ViewRange
-	0,  // 12: shardd.v1.HoldShardsRequest.ranges:type_name -> shardd.v1.ViewRange
-	16, // 13: shardd.v1.HoldShardsResponse.shards:type_name -> shardd.v1.HeldShard
-	22, // 14: shardd.v1.PinShardsRequest.shards:type_name -> shardd.v1.ShardPosition
-	0,  // 15: shardd.v1.ViewPlan.ranges:type_name -> shardd.v1.ViewRange
-	28, // 16: shardd.v1.ViewPlan.shards:type_name -> shardd.v1.ViewShard
-	29, // 17: shardd.v1.ViewShard.parts:type_name -> shardd.v1.CountedPart
-	27, // 18: shardd.v1.PublishPlanRequest.plan:type_name -> shardd.v1.ViewPlan
-	27, // 19: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
-	3,  // 20: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
-	5,  // 21: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
-	5,  // 22: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
-	37, // 23: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
-	4,  // 24: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
-	6,  // 25: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
-	36, // 26: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
-	38, // 27: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
-	13, // 28: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
-	1,  // 29: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
-	3,  // 30: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
-	5,  // 31: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
-	7,  // 32: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
-	9,  // 33: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
-	11, // 34: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
-	14, // 35: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
-	18, // 36: shardd.v1.ViewPeerService.DrainShards:input_type -> shardd.v1.DrainShardsRequest
-	20, // 37: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
-	23, // 38: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
-	25, // 39: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
-	30, // 40: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
-	32, // 41: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
-	34, // 42: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
-	39, // 43: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
-	41, // 44: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
-	43, // 45: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
-	2,  // 46: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
-	4,  // 47: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
-	6,  // 48: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
-	8,  // 49: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
-	10, // 50: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
-	12, // 51: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
-	15, // 52: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
-	19, // 53: shardd.v1.ViewPeerService.DrainShards:output_type -> shardd.v1.DrainShardsResponse
-	21, // 54: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
-	24, // 55: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
-	26, // 56: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
-	31, // 57: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
-	33, // 58: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
-	35, // 59: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
-	40, // 60: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
-	42, // 61: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
-	44, // 62: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
-	46, // [46:63] is the sub-list for method output_type
-	29, // [29:46] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	46, // 1: shardd.v1.OpenViewResponse.phase_us:type_name -> shardd.v1.OpenViewResponse.PhaseUsEntry
+	48, // 2: shardd.v1.GetInViewResponse.rows:type_name -> shardd.v1.Row
+	48, // 3: shardd.v1.ScanViewResponse.rows:type_name -> shardd.v1.Row
+	7,  // 4: shardd.v1.ScanViewResponse.counts:type_name -> shardd.v1.RowCount
+	14, // 5: shardd.v1.ListViewsResponse.views:type_name -> shardd.v1.ViewInfo
+	0,  // 6: shardd.v1.ViewInfo.ranges:type_name -> shardd.v1.ViewRange
+	47, // 7: shardd.v1.ViewInfo.kept_bytes:type_name -> shardd.v1.ViewInfo.KeptBytesEntry
+	0,  // 8: shardd.v1.SurveyShardsRequest.ranges:type_name -> shardd.v1.ViewRange
+	0,  // 9: shardd.v1.SurveyShardsRequest.missing:type_name -> shardd.v1.ViewRange
+	17, // 10: shardd.v1.SurveyShardsResponse.shards:type_name -> shardd.v1.HeldShard
+	18, // 11: shardd.v1.HeldShard.parts:type_name -> shardd.v1.HeldPart
+	0,  // 12: shardd.v1.DrainShardsRequest.ranges:type_name -> shardd.v1.ViewRange
+	0,  // 13: shardd.v1.HoldShardsRequest.ranges:type_name -> shardd.v1.ViewRange
+	17, // 14: shardd.v1.HoldShardsResponse.shards:type_name -> shardd.v1.HeldShard
+	23, // 15: shardd.v1.PinShardsRequest.shards:type_name -> shardd.v1.ShardPosition
+	0,  // 16: shardd.v1.ViewPlan.ranges:type_name -> shardd.v1.ViewRange
+	29, // 17: shardd.v1.ViewPlan.shards:type_name -> shardd.v1.ViewShard
+	30, // 18: shardd.v1.ViewShard.parts:type_name -> shardd.v1.CountedPart
+	28, // 19: shardd.v1.PublishPlanRequest.plan:type_name -> shardd.v1.ViewPlan
+	28, // 20: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
+	3,  // 21: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
+	5,  // 22: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
+	5,  // 23: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
+	38, // 24: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
+	4,  // 25: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
+	6,  // 26: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
+	37, // 27: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
+	39, // 28: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
+	14, // 29: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
+	1,  // 30: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
+	3,  // 31: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
+	5,  // 32: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
+	8,  // 33: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
+	10, // 34: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
+	12, // 35: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
+	15, // 36: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
+	19, // 37: shardd.v1.ViewPeerService.DrainShards:input_type -> shardd.v1.DrainShardsRequest
+	21, // 38: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
+	24, // 39: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
+	26, // 40: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
+	31, // 41: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
+	33, // 42: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
+	35, // 43: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
+	40, // 44: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
+	42, // 45: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
+	44, // 46: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
+	2,  // 47: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
+	4,  // 48: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
+	6,  // 49: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
+	9,  // 50: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
+	11, // 51: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
+	13, // 52: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
+	16, // 53: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
+	20, // 54: shardd.v1.ViewPeerService.DrainShards:output_type -> shardd.v1.DrainShardsResponse
+	22, // 55: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
+	25, // 56: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
+	27, // 57: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
+	32, // 58: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
+	34, // 59: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
+	36, // 60: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
+	41, // 61: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
+	43, // 62: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
+	45, // 63: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
+	47, // [47:64] is the sub-list for method output_type
+	30, // [30:47] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_view_proto_init() }
@@ -3124,7 +3213,7 @@ func file_shardd_v1_view_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_view_proto_rawDesc), len(file_shardd_v1_view_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   47,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

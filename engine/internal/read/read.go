@@ -308,7 +308,7 @@ func (i *Iter) openPage(lo, hi []byte) error {
 	if i.work.entry == nil {
 		i.work.entry = i.seen
 	}
-	i.opts = pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.work.entry}
+	i.opts.LowerBound, i.opts.UpperBound, i.opts.SkipPoint = lo, hi, i.work.entry
 	i.work.known = i.r.gaps.Learned()
 	it, err := i.r.db.NewIter(&i.opts)
 	i.opts = pebble.IterOptions{}

@@ -1,4 +1,5 @@
 // Package splitkeys chooses the keys at which a range is split into parts of about equal size. It only reads the database.
+// Estimator does a similar job for users, who ask about live rows instead of disk space. A split has these steps:
 //
 //	Measure  If tables hold most of the range, Pebble estimates the bytes below a key. Otherwise one throttled scan samples the keys.
 //	Find     Each boundary is found by bisection between the first and the last key. The candidates are real keys, found by seeks.

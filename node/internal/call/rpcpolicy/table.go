@@ -38,6 +38,8 @@ var table = map[string]Policy{
 	pb.KVService_DeleteRange_FullMethodName:  {Allow: ByKeys},
 	pb.KVService_Batch_FullMethodName:        {Allow: ByKeys},
 	pb.KVService_Scan_FullMethodName:         {Allow: ByKeys},
+	pb.KVService_Count_FullMethodName:        {Allow: ByKeys},
+	pb.KVService_Estimate_FullMethodName:     {Allow: ByKeys},
 	pb.KVService_Begin_FullMethodName:        {Allow: ByKeys},
 	pb.KVService_Commit_FullMethodName:       {Allow: ByKeys},
 	pb.KVService_Claim_FullMethodName:        {Allow: ByKeys},

@@ -25,22 +25,31 @@ const (
 )
 
 // scanTracked does not look beyond its limit as other scans do, since the transaction would depend on that row too.
-func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.ScanOptions) (*pb.ScanResponse, error) {
+func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.ScanOptions) (resp *pb.ScanResponse, err error) {
 	if o.Limit > wire.MaxCheckedRows {
 		return nil, invalid("the limit is %d rows, but a scan with track allows at most %d", o.Limit, wire.MaxCheckedRows)
 	}
+	err = trackOneState(ctx, r, lo, hi, o, func(o router.ScanOptions) (err error) {
+		resp, err = trackPages(ctx, r, lo, hi, o)
+		return err
+	})
+	return resp, err
+}
+
+// trackOneState calls read with options under which its pages are of one state. Only the last call counts.
+func trackOneState(ctx context.Context, r *router.Router, lo, hi []byte, o router.ScanOptions, read func(router.ScanOptions) error) error {
 	if o.State.Version == 0 { // one page of the present is one state, and most scans of transactions need no more
 		first := o
 		first.Cutoff = &router.Cutoff{}
-		resp, err := trackPages(ctx, r, lo, hi, first)
+		err := read(first)
 		if err != nil || first.Cutoff.Left == nil {
-			return resp, err
+			return err
 		}
 		if *o.State, err = r.FindState(ctx, wire.Span{Start: lo, End: hi}, router.Need{}); err != nil {
-			return nil, statusOf(err)
+			return statusOf(err)
 		}
 	}
-	return trackPages(ctx, r, lo, hi, o)
+	return read(o)
 }
 
 // trackPages builds the response to a tracked scan from the pages that it reads.
@@ -52,8 +61,8 @@ func trackPages(ctx context.Context, r *router.Router, lo, hi []byte, o router.S
 	if err != nil {
 		return nil, err
 	}
-	pages := reads.WithoutGuards()
 	if len(resp.Rows) == o.Limit {
+		pages := reads.WithoutGuards()
 		switch last := pages[len(pages)-1]; {
 		case o.Reverse && !bytes.Equal(last.Key, lo):
 			resp.Next = last.Key[1:]
@@ -66,10 +75,16 @@ func trackPages(ctx context.Context, r *router.Router, lo, hi []byte, o router.S
 			row.ExpiresUnixMs = 0
 		}
 	}
-	if resp.ReadToken = encodeToken(readToken, reads); len(pages) > wire.MaxCheckedRanges || len(resp.ReadToken) > scanTokenBytes {
-		return nil, invalid("the scan has crossed too many shards or deleted rows for a transaction (%d pages): narrow its range", len(pages))
+	resp.ReadToken, err = tokenOfScan(reads)
+	return resp, err
+}
+
+func tokenOfScan(reads router.ReadSet) ([]byte, error) {
+	token, pages := encodeToken(readToken, reads), len(reads.WithoutGuards())
+	if pages > wire.MaxCheckedRanges || len(token) > scanTokenBytes {
+		return nil, invalid("the scan has crossed too many shards or deleted rows for a transaction (%d pages): narrow its range", pages)
 	}
-	return resp, nil
+	return token, nil
 }
 
 // readsAgain reports whether a Commit is checked by reading. With a claim it is a batch of conditions: reading again can lose

@@ -46,7 +46,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 // unaryKind returns whether an RPC reads or writes keys, and false if it does neither.
 func unaryKind(method string) (traffic.Kind, bool) {
 	switch method {
-	case pb.KVService_Get_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Scan_FullMethodName:
+	case pb.KVService_Get_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Scan_FullMethodName,
+		pb.KVService_Count_FullMethodName, pb.KVService_Estimate_FullMethodName:
 		return traffic.Read, true
 	case pb.KVService_Put_FullMethodName, pb.KVService_Delete_FullMethodName, pb.KVService_DeleteRange_FullMethodName,
 		pb.KVService_Batch_FullMethodName, pb.KVService_Commit_FullMethodName:

@@ -151,9 +151,9 @@ func (h *heldResponse) release() {
 // largestResponse returns how much a read may use: the rows of its response, and the encoded message.
 func largestResponse(method string) int64 {
 	switch method {
-	case pb.KVService_Get_FullMethodName:
+	case pb.KVService_Get_FullMethodName, pb.KVService_Count_FullMethodName:
 		return 2 << 20
-	case pb.KVService_Scan_FullMethodName, pb.KVService_MultiGet_FullMethodName:
+	case pb.KVService_Scan_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Estimate_FullMethodName:
 		return 2 * pageBytes
 	case pb.ViewService_GetInView_FullMethodName, pb.ViewService_ScanView_FullMethodName:
 		return 4 << 20

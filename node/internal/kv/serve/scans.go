@@ -74,7 +74,7 @@ func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.R
 	// The size of the response is not known. Growing a new buffer would copy the page several times.
 	room := getBuffer
 	switch {
-	case op.Flags&wire.FlagKeysOnly != 0: // most scans of keys look for only a few
+	case op.Flags&wire.FlagKeysOnly != 0, op.Summary != 0: // most scans of keys look for only a few
 	case size == 0 || rows > 0 && rows <= scanqueue.FewRows:
 		room = responseFrame
 	default:

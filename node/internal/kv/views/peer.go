@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
@@ -158,6 +159,10 @@ func (s *Service) ReadCopy(ctx context.Context, req *pb.ReadCopyRequest) (*pb.Re
 
 // scanInTurn reads one page of a copy once the node's queue of range reads allows it.
 func (s *Service) scanInTurn(ctx context.Context, c *viewCopy, req *pb.ScanViewRequest) (resp *pb.ScanViewResponse, err error) {
+	if req.Count && !s.cfg.Engine.Allows(clusterversion.V9) { // the row guard of an older node would let all counts pass
+		req = proto.CloneOf(req)
+		req.Count = false
+	}
 	p := scanqueue.Page{Caller: scanqueue.CallerOf(ctx), From: req.Start, Limit: int(req.Limit), Recoded: true}
 	if req.Reverse {
 		p.From = req.End

@@ -122,11 +122,19 @@ type page struct {
 	keysOnly bool
 	expiry   bool
 	due      uint64 // of the view
+
+	counting bool // it has counts in place of rows
+	counts   []*pb.RowCount
+	border   wire.KeyspaceBorder
 }
 
 // add copies a row, unless it is deleted or had expired.
 func (p *page) add(r wire.Row) {
 	if r.Version == 0 || (r.Expiry != 0 && r.Expiry <= p.due) {
+		return
+	}
+	if p.counting {
+		p.count(r)
 		return
 	}
 	if p.keysOnly {
@@ -138,6 +146,26 @@ func (p *page) add(r wire.Row) {
 	}
 	p.rows = append(p.rows, row)
 	p.bytes += rowOverhead + len(r.Key) + len(r.Value)
+}
+
+// count adds a row to the last count, unless the row guard may have to tell them apart.
+func (p *page) count(r wire.Row) {
+	if p.border.Before(r.Key) || len(p.counts) == 0 {
+		p.counts = append(p.counts, &pb.RowCount{})
+		p.bytes += rowOverhead + base.MaxKeySize
+	}
+	c := p.counts[len(p.counts)-1]
+	c.LastKey = append(c.LastKey[:0], r.Key[1:]...)
+	c.Rows++
+	c.Bytes += uint64(len(c.LastKey) + len(r.Value))
+}
+
+// lastKey returns the routing key of the last row that was added.
+func (p *page) lastKey() []byte {
+	if p.counting {
+		return base.UserKey(p.counts[len(p.counts)-1].LastKey)
+	}
+	return base.UserKey(p.rows[len(p.rows)-1].Key)
 }
 
 func (p *page) full() bool {
@@ -203,7 +231,7 @@ func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResp
 	if err != nil {
 		return nil, err
 	}
-	out := page{maxBytes: maxBytes, limit: req.Limit, keysOnly: req.KeysOnly, expiry: req.WithExpiry, due: c.plan.Due}
+	out := page{maxBytes: maxBytes, limit: req.Limit, keysOnly: req.KeysOnly, expiry: req.WithExpiry, due: c.plan.Due, counting: req.Count}
 	seen := out.merge(it, over, span, req.Reverse)
 	if err := it.Close(); err != nil {
 		return nil, err
@@ -215,7 +243,7 @@ func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResp
 	if restoring.Meets(wire.Spans{seen}) {
 		return nil, status.Error(codeRestoring, wire.RestoringText)
 	}
-	resp := &pb.ScanViewResponse{Rows: out.rows, WithExpiry: req.WithExpiry}
+	resp := &pb.ScanViewResponse{Rows: out.rows, Counts: out.counts, WithExpiry: req.WithExpiry}
 	if req.Reverse && bytes.Compare(seen.Start, asked.Start) > 0 {
 		resp.Next = seen.Start[1:]
 	} else if !req.Reverse && bytes.Compare(seen.End, asked.End) < 0 {
@@ -260,7 +288,7 @@ func (p *page) merge(it *engine.Iter, over *overlay, span wire.Span, reverse boo
 		p.add(own[0])
 	}
 	if p.full() {
-		return upTo(base.UserKey(p.rows[len(p.rows)-1].Key))
+		return upTo(p.lastKey())
 	}
 	return seen
 }

@@ -107,6 +107,9 @@ func (s *Service) GetInView(ctx context.Context, req *pb.GetInViewRequest) (*pb.
 
 // ScanView implements ViewService.
 func (s *Service) ScanView(ctx context.Context, req *pb.ScanViewRequest) (*pb.ScanViewResponse, error) {
+	if req.Count && (req.Reverse || req.KeysOnly || req.Limit != 0) {
+		return nil, status.Error(codes.InvalidArgument, "count cannot be combined with reverse, keys_only or limit")
+	}
 	if err := checkRange(req.Start, req.End); err != nil {
 		return nil, err
 	}

@@ -64,6 +64,10 @@ func deniedIn(r *access.Rights, req any) denial {
 		return denial{}
 	case *pb.ScanRequest:
 		return deniedRange(r, access.Read, q.Start, q.End)
+	case *pb.CountRequest:
+		return deniedRange(r, access.Read, q.Start, q.End)
+	case *pb.EstimateRequest:
+		return deniedRange(r, access.Read, q.Start, q.End)
 	case *pb.BeginRequest: // each read is checked by its own keys
 		if r.MayAny(access.Read) {
 			return denial{}

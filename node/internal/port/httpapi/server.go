@@ -151,6 +151,10 @@ var routes = []Route{
 	{http.MethodPost, keyPath, []string{"add", "max", "min", "ttl", "touch"}, pb.KVService_Batch_FullMethodName, true, (*exchange).modify},
 	{http.MethodGet, "/v1/kv", scanParams, pb.KVService_Scan_FullMethodName, false, (*exchange).scan},
 	{http.MethodDelete, "/v1/kv", rangeParams, pb.KVService_DeleteRange_FullMethodName, true, (*exchange).deleteRange},
+	{http.MethodGet, "/v1/count", slices.Concat(rangeParams, []string{"latest", "at_follower", "max_staleness", "state"}),
+		pb.KVService_Count_FullMethodName, false, (*exchange).count},
+	{http.MethodGet, "/v1/estimate", slices.Concat(rangeParams, []string{"parts"}),
+		pb.KVService_Estimate_FullMethodName, false, (*exchange).estimate},
 	{http.MethodPost, "/v1/begin", slices.Concat(rangeParams, []string{"state", "release"}),
 		pb.KVService_Begin_FullMethodName, false, (*exchange).begin},
 	{http.MethodPost, "/v1/batch", nil, pb.KVService_Batch_FullMethodName, true, (*exchange).batch},
@@ -238,7 +242,8 @@ func (x *exchange) findRoute() (*Route, error) {
 	}
 	if allowed == nil {
 		return nil, withStatus(http.StatusNotFound,
-			notDone(codes.Unimplemented, "there is no such route: use /v1/kv/KEY, /v1/kv?prefix=PREFIX, /v1/begin, /v1/batch, /v1/watch or /v1/changes"))
+			notDone(codes.Unimplemented, "there is no such route: use /v1/kv/KEY, /v1/kv?prefix=PREFIX, /v1/count, /v1/estimate, "+
+				"/v1/begin, /v1/batch, /v1/watch or /v1/changes"))
 	}
 	list := strings.Join(allowed, ", ")
 	x.w.Header().Set("Allow", list)

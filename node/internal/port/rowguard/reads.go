@@ -143,20 +143,19 @@ func (g Gate) checkViewKeys(ctx context.Context, keys [][]byte) error {
 
 func (g Gate) filterViewPage(ctx context.Context, req *pb.ScanViewRequest, page *pb.ScanViewResponse) error {
 	read := g.read("ScanView", wire.UserSpan(req.Start, req.End), true)
-	shown := page.Rows[:0]
-	for _, row := range page.Rows {
-		if base.IsKeyspaceRow(row.Key) {
-			hidden, err := read.hides(ctx, base.UserKey(row.Key))
-			if err != nil {
-				return err
-			}
-			if hidden.exists() {
-				continue
-			}
+	var err error
+	hides := func(key []byte) bool {
+		var hidden region
+		if err == nil && base.IsKeyspaceRow(key) {
+			hidden, err = read.hides(ctx, base.UserKey(key))
 		}
-		shown = append(shown, row)
+		return hidden.exists()
 	}
-	page.Rows = shown
+	page.Rows = slices.DeleteFunc(page.Rows, func(row *pb.Row) bool { return hides(row.Key) })
+	page.Counts = slices.DeleteFunc(page.Counts, func(c *pb.RowCount) bool { return hides(c.LastKey) })
+	if err != nil {
+		return err
+	}
 	if read.named || !base.IsKeyspaceRow(page.Next) {
 		return nil
 	}
