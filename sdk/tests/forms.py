@@ -74,6 +74,8 @@ class Asyncio(Blocking):
 
     def _wrap(self, value):
         handles = (shardd.aio.Range, shardd.aio.Batch, shardd.aio.Transaction, shardd.aio.Lock)
+        if type(value) is list:
+            return [self._wrap(item) for item in value]
         return AsyncioObject(self, value) if isinstance(value, handles) or inspect.isasyncgen(value) else value
 
     def _unwrap(self, value):
@@ -150,6 +152,8 @@ class Node:
         arguments = [self._encode(argument) for argument in arguments]
         if name == "touch":
             arguments[1] = 1000 * float(arguments[1]["bigint"] if isinstance(arguments[1], dict) else arguments[1])
+        if name == "divide":
+            arguments[0] = int(arguments[0]["bigint"])
         if options:
             arguments.append({"object": dict(self._option(*option) for option in options.items())})
         call = next(self._ids)
@@ -229,6 +233,8 @@ def record(fields):
         return shardd.Event(**{**fields, "kind": snake(fields["kind"])})
     if "stamped_keys" in fields:
         return shardd.Committed(**{**fields, "stamped_keys": tuple(fields["stamped_keys"])})
+    if "rows" in fields:
+        return shardd.Count(**fields)
     return shardd.Row(**fields) if "key" in fields else fields
 
 

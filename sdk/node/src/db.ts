@@ -13,7 +13,7 @@ import { Keys, Span } from "./span.js";
 import { changes, EagerWatch, type Event, follow, watch } from "./streams.js";
 import { Tls } from "./tls.js";
 import { type Kind, type Run, Transaction, update } from "./transaction.js";
-import type { CallOptions, Committed, Data, Limits, Operation, ReadOptions, Row, ScanOptions } from "./values.js";
+import type { CallOptions, Committed, Count, Data, Limits, Operation, ReadOptions, Row, ScanOptions } from "./values.js";
 import { checkOptions, toBuffer, toBytes, toCommitted, toFlag, toMillis, toRow, toVersion } from "./values.js";
 
 export interface BeginOptions {
@@ -65,6 +65,7 @@ export interface ConnectOptions {
   token?: string | (() => string | Promise<string>) | undefined;
 }
 
+const MAX_PARTS = 1000;
 const READ_OPTIONS = ["atFollower", "staleMs", ...CALL_OPTIONS];
 const BEGIN_OPTIONS = ["at", ...CALL_OPTIONS];
 const TTL_OPTIONS = ["ttlMs", ...CALL_OPTIONS];
@@ -172,6 +173,39 @@ export class Range extends Keys {
     const limits = this.#limits(options, [...SCAN_OPTIONS, "latest", ...READ_OPTIONS]);
     const [mode, scan] = [toMode(options, toFlag(options?.latest)), toScan(this.span, options)];
     return this.nodes.hook.aroundScan(limits, (traced) => scanAndEnd(this.nodes, traced, mode, scan));
+  }
+
+  /** Returns the number and size of the rows that scan would return. The nodes read all of them, but send only sums. */
+  async count(options?: ReadOptions & CallOptions & { latest?: boolean | undefined }): Promise<Count> {
+    const reader = new Reader(this.nodes, this.#limits(options, ["latest", ...READ_OPTIONS]), toMode(options, toFlag(options?.latest)));
+    try {
+      return await this.nodes.hook.around("count", reader.limits, (limits) => reader.count(this.span, limits));
+    } finally {
+      reader.end();
+    }
+  }
+
+  /** Returns the approximate bytes of the keys and values. Its cost follows the number of shards, and not that of rows. */
+  async estimate(options?: CallOptions): Promise<number> {
+    return Number((await this.#estimate("estimate", 1, options)).bytes);
+  }
+
+  /**
+   * Returns so many consecutive ranges that cover this one, and have about the same size. There are fewer if it has few rows.
+   * To read them in one state, pass at to read.
+   */
+  async divide(parts: number, options?: CallOptions): Promise<Range[]> {
+    if (!Number.isInteger(parts)) throw new TypeError("the number of parts must be an integer");
+    if (parts < 1 || parts > MAX_PARTS) throw new InvalidError(`the number of parts is ${parts}, but must be 1 to ${MAX_PARTS}`);
+    const keys = (await this.#estimate("divide", parts, options)).keys.map((key) => Buffer.from(key));
+    const isOpen = (i: number) => this.span.open && (i === 0 || i === keys.length);
+    return [this.start, ...keys].map((start, i) => this.#narrow(new Span(start, keys[i] ?? this.end, isOpen(i))));
+  }
+
+  #estimate(operation: Operation, parts: number, options: CallOptions | undefined): Promise<{ bytes: bigint; keys: Uint8Array[] }> {
+    return this.nodes.hook.around(operation, this.#limits(options), async (limits) =>
+      this.span.empty ? { bytes: 0n, keys: [] } : await this.nodes.read(kv.estimate, { ...this.span.bounds(), parts }, limits),
+    );
   }
 
   /** Stores a value, and returns its version. With ifVersion and no ttlMs, the row keeps its expiry. */

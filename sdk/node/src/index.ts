@@ -20,4 +20,4 @@ export type { Lock, LockOptions } from "./lock.js";
 export type { Event } from "./streams.js";
 export type { Transaction } from "./transaction.js";
 export { UNCOMMITTED } from "./values.js";
-export type { Call, CallOptions, Committed, Data, Operation, ReadOptions, Row, ScanOptions } from "./values.js";
+export type { Call, CallOptions, Committed, Count, Data, Operation, ReadOptions, Row, ScanOptions } from "./values.js";

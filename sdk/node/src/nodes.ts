@@ -27,6 +27,8 @@ const METHODS = new Map<DescMethod, Call_Method>([
   [kv.get, Call_Method.GET],
   [kv.multiGet, Call_Method.MULTI_GET],
   [kv.scan, Call_Method.SCAN],
+  [kv.count, Call_Method.COUNT],
+  [kv.estimate, Call_Method.ESTIMATE],
   [kv.put, Call_Method.PUT],
   [kv.delete, Call_Method.DELETE],
   [kv.batch, Call_Method.BATCH],

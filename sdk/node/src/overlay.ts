@@ -47,7 +47,11 @@ export class Overlay {
   /** Reports whether the stored row makes no difference to what a read returns. */
   hides(key: Buffer): boolean {
     const first = this.#steps.get(nameOf(key))?.[0];
-    return (first !== undefined && replaces(first)) || this.#cleared.some((span) => span.has(key));
+    return (first !== undefined && replaces(first)) || this.isCleared(key);
+  }
+
+  isCleared(key: Buffer): boolean {
+    return this.#cleared.some((span) => span.has(key));
   }
 
   /** Returns the parts of a span that are not cleared, in key order. */

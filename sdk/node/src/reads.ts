@@ -5,7 +5,7 @@ import type { MultiGetResponse } from "./gen/kv_pb.js";
 import { kv, type Nodes } from "./nodes.js";
 import { FIRST_LIMIT_MS } from "./retry.js";
 import { NO_BYTES, Span } from "./span.js";
-import { type Limits, type ReadOptions, type Row, type ScanOptions, toBytes, toFlag, toMillis, toRow } from "./values.js";
+import { type Count, type Limits, type ReadOptions, type Row, type ScanOptions, toBytes, toFlag, toMillis, toRow } from "./values.js";
 
 /** The most keys in one MultiGet. */
 export const MAX_KEYS = 1024;
@@ -139,13 +139,13 @@ export class Reader {
     this.nodes.read(kv.begin, release, { timeoutMs: FIRST_LIMIT_MS }).catch(() => undefined); // it expires otherwise
   }
 
-  #options() {
-    return { ...this.mode, stateToken: this.#token, withExpiry: true };
+  #options(track = this.mode.track) {
+    return { ...this.mode, track: track ?? false, stateToken: this.#token, withExpiry: true };
   }
 
-  #note(response: { stateToken: Uint8Array; readToken: Uint8Array }): void {
+  #note(response: { stateToken: Uint8Array; readToken: Uint8Array }, track = this.mode.track): void {
     this.#use(response.stateToken);
-    if (this.mode.track) this.readTokens.push(Buffer.from(response.readToken));
+    if (track) this.readTokens.push(Buffer.from(response.readToken));
   }
 
   /** Without a token, the node would read a further page from the present. */
@@ -154,18 +154,33 @@ export class Reader {
     throw new InvalidError("the nodes cannot read several pages in one state yet: finalize their upgrade, or scan with latest");
   }
 
-  async get(keys: Buffer[], limits: Limits): Promise<(Row | undefined)[]> {
+  async get(keys: Buffer[], limits: Limits, track = this.mode.track): Promise<(Row | undefined)[]> {
     const rows: (Row | undefined)[] = [];
     const renewal = this.renewIfDue();
     if (renewal) await renewal;
     while (rows.length < keys.length) {
       if (rows.length > 0) this.#requireToken();
       const asked = keys.slice(rows.length, rows.length + MAX_KEYS);
-      const response = await this.nodes.read(kv.multiGet, { keys: asked, read: this.#options(), paged: true }, limits);
-      this.#note(response);
+      const response = await this.nodes.read(kv.multiGet, { keys: asked, read: this.#options(track), paged: true }, limits);
+      this.#note(response, track);
       rows.push(...rowsIn(response, asked));
     }
     return rows;
+  }
+
+  async count(span: Span, limits: Limits): Promise<Count> {
+    const count = { rows: 0, bytes: 0 };
+    await this.renewIfDue();
+    while (!span.empty) {
+      const page = await this.nodes.read(kv.count, { ...span.bounds(), read: this.#options() }, limits);
+      this.#note(page);
+      count.rows += Number(page.rows);
+      count.bytes += Number(page.bytes);
+      if (page.next.length === 0) break;
+      this.#requireToken();
+      span = new Span(Buffer.from(page.next), span.end);
+    }
+    return count;
   }
 
   async *scan({ span, limit, reverse, keysOnly }: Scan, limits: Limits): AsyncGenerator<Row, void> {

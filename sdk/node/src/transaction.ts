@@ -3,11 +3,11 @@ import { ConflictError, HistoryLostError, InvalidError } from "./errors.js";
 import type { BatchStep } from "./gen/kv_pb.js";
 import { kv, type Nodes } from "./nodes.js";
 import { Overlay } from "./overlay.js";
-import { Reader, type Scan, SCAN_OPTIONS, toScan } from "./reads.js";
+import { MAX_KEYS, Reader, type Scan, SCAN_OPTIONS, toScan } from "./reads.js";
 import { FIRST_LIMIT_MS } from "./retry.js";
 import { sleep } from "./signals.js";
 import { Keys, NO_BYTES, type Span, spanOf } from "./span.js";
-import { checkOptions, type Committed, type Data, type Limits, type NoOptions, type Row, type ScanOptions } from "./values.js";
+import { checkOptions, type Committed, type Count, type Data, type Limits, type NoOptions, type Row, type ScanOptions } from "./values.js";
 
 /** The number of conflicts after which an update makes other writers wait. */
 const CLAIM_AFTER = 2;
@@ -106,6 +106,42 @@ export class Transaction extends Writes implements Disposable {
       return wanted.map((key) => overlay.row(key, key === asked[next] ? stored[next++] : undefined));
     };
     return this.#read(() => this.reader.nodes.hook.around(operation, this.reader.limits, get));
+  }
+
+  /** Returns the number and size of the rows that scan would return. The transaction depends on them as after a scan. */
+  async count(...args: [] | [keys: Keys, options?: NoOptions]): Promise<Count> {
+    checkOptions(args[1], []);
+    const span = args.length === 0 ? this.span : this.span.require(spanOf(args[0]));
+    const overlay = this.#overlay.of(this.#overlay.keys(span));
+    return await this.#read(() => this.reader.nodes.hook.around("count", this.reader.limits, (limits) => this.#count(span, overlay, limits)));
+  }
+
+  /** Counts the stored rows that are not cleared, and then corrects that for each key that the transaction has written. */
+  async #count(span: Span, overlay: Overlay, limits: Limits): Promise<Count> {
+    await this.begin(limits);
+    const count = { rows: 0, bytes: 0 };
+    for (const part of overlay.kept(span)) {
+      const stored = await this.reader.count(part, limits);
+      count.rows += stored.rows;
+      count.bytes += stored.bytes;
+    }
+    const add = (sign: number, row: Row | undefined) => {
+      if (!row) return;
+      count.rows += sign;
+      count.bytes += sign * (row.key.length + row.value.length);
+    };
+    for (const own = overlay.keys(span); own.length > 0; ) {
+      const written = own.splice(0, MAX_KEYS);
+      const asked = written.filter((key) => !overlay.isCleared(key));
+      const stored = await this.reader.get(asked, limits, false); // the count covers them
+      let next = 0;
+      for (const key of written) {
+        const row = key === asked[next] ? stored[next++] : undefined;
+        add(-1, row);
+        add(1, overlay.row(key, row));
+      }
+    }
+    return count;
   }
 
   /**

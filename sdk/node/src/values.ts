@@ -18,6 +18,13 @@ export interface Row {
 /** The version that a transaction sees on a row that it has written itself. */
 export const UNCOMMITTED = 2n ** 64n - 1n;
 
+/** The exact size of a range. */
+export interface Count {
+  rows: number;
+  /** The size of their keys and values. */
+  bytes: number;
+}
+
 /** The result of a batch or transaction. */
 export interface Committed {
   /** The version of all rows that it wrote, or 0 if it had no steps. */
@@ -46,7 +53,7 @@ export interface ReadOptions {
 
 /** The name of a call. getRow is a get, and getRows a multi-get. */
 export type Operation =
-  | ("get" | "multi-get" | "scan")
+  | ("get" | "multi-get" | "scan" | "count" | "estimate" | "divide")
   | ("put" | "put-stamped" | "delete" | "delete-all" | "add" | "max" | "min" | "append" | "touch" | "batch" | "retry")
   | ("update" | "read" | "begin" | "commit")
   | ("lock" | "release");

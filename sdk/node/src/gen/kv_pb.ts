@@ -10,7 +10,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file kv.proto.
  */
 export const file_kv: GenFile = /*@__PURE__*/
-  fileDesc("Cghrdi5wcm90bxIJc2hhcmRkLnYxIoUBCgtSZWFkT3B0aW9ucxITCgthdF9mb2xsb3dlchgBIAEoCBIYChBtYXhfc3RhbGVuZXNzX21zGAIgASgNEg0KBXRyYWNrGAMgASgIEhMKC3dpdGhfZXhwaXJ5GAQgASgIEhMKC3N0YXRlX3Rva2VuGAUgASgMEg4KBmxhdGVzdBgGIAEoCCJ4CgxCZWdpblJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhMKC3N0YXRlX3Rva2VuGAMgASgMEg8KB3JlbGVhc2UYBCABKAgSFQoNY2FsbGVyX3JlbmV3cxgFIAEoCBIPCgd2ZXJzaW9uGAYgASgEIjUKDUJlZ2luUmVzcG9uc2USEwoLc3RhdGVfdG9rZW4YASABKAwSDwoHdmVyc2lvbhgCIAEoBCI/CgpHZXRSZXF1ZXN0EgsKA2tleRgBIAEoDBIkCgRyZWFkGAIgASgLMhYuc2hhcmRkLnYxLlJlYWRPcHRpb25zIloKC0dldFJlc3BvbnNlEg0KBXZhbHVlGAEgASgMEg8KB3ZlcnNpb24YAiABKAQSEgoKcmVhZF90b2tlbhgDIAEoDBIXCg9leHBpcmVzX3VuaXhfbXMYBCABKAMiVAoPTXVsdGlHZXRSZXF1ZXN0EgwKBGtleXMYASADKAwSJAoEcmVhZBgCIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucxINCgVwYWdlZBgDIAEoCCJrChBNdWx0aUdldFJlc3BvbnNlEhwKBHJvd3MYASADKAsyDi5zaGFyZGQudjEuUm93EhAKCGFuc3dlcmVkGAIgASgNEhIKCnJlYWRfdG9rZW4YAyABKAwSEwoLc3RhdGVfdG9rZW4YBCABKAwiZAoKUHV0UmVxdWVzdBILCgNrZXkYASABKAwSDQoFdmFsdWUYAiABKAwSFwoKaWZfdmVyc2lvbhgDIAEoBEgAiAEBEhIKCnJlcXVlc3RfaWQYBCABKAlCDQoLX2lmX3ZlcnNpb24iHgoLUHV0UmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBCJYCg1EZWxldGVSZXF1ZXN0EgsKA2tleRgBIAEoDBIXCgppZl92ZXJzaW9uGAIgASgESACIAQESEgoKcmVxdWVzdF9pZBgDIAEoCUINCgtfaWZfdmVyc2lvbiIhCg5EZWxldGVSZXNwb25zZRIPCgd2ZXJzaW9uGAEgASgEIlcKEkRlbGV0ZVJhbmdlUmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSEgoKcmVxdWVzdF9pZBgDIAEoCRIRCgl1bmJvdW5kZWQYBCABKAgiJQoTRGVsZXRlUmFuZ2VSZXNwb25zZRIOCgZzaGFyZHMYASABKA0ilQIKCUJhdGNoU3RlcBIhCgNwdXQYASABKAsyEi5zaGFyZGQudjEuUHV0U3RlcEgAEicKBmRlbGV0ZRgCIAEoCzIVLnNoYXJkZC52MS5EZWxldGVTdGVwSAASMgoMZGVsZXRlX3JhbmdlGAMgASgLMhouc2hhcmRkLnYxLkRlbGV0ZVJhbmdlU3RlcEgAEiUKBWNoZWNrGAQgASgLMhQuc2hhcmRkLnYxLkNoZWNrU3RlcEgAEicKBm1vZGlmeRgFIAEoCzIVLnNoYXJkZC52MS5Nb2RpZnlTdGVwSAASMAoLcHV0X3N0YW1wZWQYBiABKAsyGS5zaGFyZGQudjEuUHV0U3RhbXBlZFN0ZXBIAEIGCgRzdGVwIj8KDlB1dFN0YW1wZWRTdGVwEg4KBnByZWZpeBgBIAEoDBINCgV2YWx1ZRgCIAEoDBIOCgZ0dGxfbXMYAyABKAQixQEKCk1vZGlmeVN0ZXASCwoDa2V5GAEgASgMEg4KBnR0bF9tcxgCIAEoBBINCgNwdXQYAyABKAxIABIPCgV0b3VjaBgEIAEoCEgAEg0KA2FkZBgFIAEoA0gAEg0KA21heBgGIAEoA0gAEg0KA21pbhgHIAEoA0gAEhAKBmFwcGVuZBgIIAEoDEgAEhgKDnB1dF9pZl9ncmVhdGVyGAkgASgMSAASFAoKYWRkX2JpbmFyeRgKIAEoEEgAQgsKCW9wZXJhdGlvbiIlCgdQdXRTdGVwEgsKA2tleRgBIAEoDBINCgV2YWx1ZRgCIAEoDCIZCgpEZWxldGVTdGVwEgsKA2tleRgBIAEoDCJACg9EZWxldGVSYW5nZVN0ZXASDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhEKCXVuYm91bmRlZBgDIAEoCCJuCglDaGVja1N0ZXASCwoDa2V5GAEgASgMEhAKBmFic2VudBgCIAEoCEgAEhEKB3ByZXNlbnQYAyABKAhIABIRCgd2ZXJzaW9uGAQgASgESAASDwoFdmFsdWUYBSABKAxIAEILCgljb25kaXRpb24iXQoMQmF0Y2hSZXF1ZXN0EiMKBXN0ZXBzGAEgAygLMhQuc2hhcmRkLnYxLkJhdGNoU3RlcBIUCgxyZXR1cm5fdmFsdWUYAiABKAgSEgoKcmVxdWVzdF9pZBgDIAEoCSJGCg1CYXRjaFJlc3BvbnNlEg8KB3ZlcnNpb24YASABKAQSDgoGbnVtYmVyGAIgASgDEhQKDHN0YW1wZWRfa2V5cxgDIAMoDCKCAQoLU2NhblJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEg0KBWxpbWl0GAMgASgNEg8KB3JldmVyc2UYBCABKAgSEQoJa2V5c19vbmx5GAUgASgIEiQKBHJlYWQYBiABKAsyFi5zaGFyZGQudjEuUmVhZE9wdGlvbnMiSwoDUm93EgsKA2tleRgBIAEoDBINCgV2YWx1ZRgCIAEoDBIPCgd2ZXJzaW9uGAMgASgEEhcKD2V4cGlyZXNfdW5peF9tcxgEIAEoAyJjCgxTY2FuUmVzcG9uc2USHAoEcm93cxgBIAMoCzIOLnNoYXJkZC52MS5Sb3cSDAoEbmV4dBgCIAEoDBISCgpyZWFkX3Rva2VuGAMgASgMEhMKC3N0YXRlX3Rva2VuGAQgASgMImwKDUNvbW1pdFJlcXVlc3QSEwoLcmVhZF90b2tlbnMYASADKAwSIwoFc3RlcHMYAiADKAsyFC5zaGFyZGQudjEuQmF0Y2hTdGVwEg0KBWNsYWltGAMgASgMEhIKCnJlcXVlc3RfaWQYBCABKAkiTAoOQ29tbWl0UmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBBITCgtyZXF1ZXN0X2lkcxgCIAEoCBIUCgxzdGFtcGVkX2tleXMYAyADKAwiaAoMQ2xhaW1SZXF1ZXN0EhMKC3JlYWRfdG9rZW5zGAEgAygMEiMKBXN0ZXBzGAIgAygLMhQuc2hhcmRkLnYxLkJhdGNoU3RlcBIPCgdob2xkX21zGAMgASgNEg0KBWNsYWltGAQgASgMIh4KDUNsYWltUmVzcG9uc2USDQoFY2xhaW0YASABKAwy9QQKCUtWU2VydmljZRI0CgNHZXQSFS5zaGFyZGQudjEuR2V0UmVxdWVzdBoWLnNoYXJkZC52MS5HZXRSZXNwb25zZRJDCghNdWx0aUdldBIaLnNoYXJkZC52MS5NdWx0aUdldFJlcXVlc3QaGy5zaGFyZGQudjEuTXVsdGlHZXRSZXNwb25zZRI0CgNQdXQSFS5zaGFyZGQudjEuUHV0UmVxdWVzdBoWLnNoYXJkZC52MS5QdXRSZXNwb25zZRI9CgZEZWxldGUSGC5zaGFyZGQudjEuRGVsZXRlUmVxdWVzdBoZLnNoYXJkZC52MS5EZWxldGVSZXNwb25zZRJMCgtEZWxldGVSYW5nZRIdLnNoYXJkZC52MS5EZWxldGVSYW5nZVJlcXVlc3QaHi5zaGFyZGQudjEuRGVsZXRlUmFuZ2VSZXNwb25zZRI6CgVCYXRjaBIXLnNoYXJkZC52MS5CYXRjaFJlcXVlc3QaGC5zaGFyZGQudjEuQmF0Y2hSZXNwb25zZRI3CgRTY2FuEhYuc2hhcmRkLnYxLlNjYW5SZXF1ZXN0Ghcuc2hhcmRkLnYxLlNjYW5SZXNwb25zZRI6CgVCZWdpbhIXLnNoYXJkZC52MS5CZWdpblJlcXVlc3QaGC5zaGFyZGQudjEuQmVnaW5SZXNwb25zZRI9CgZDb21taXQSGC5zaGFyZGQudjEuQ29tbWl0UmVxdWVzdBoZLnNoYXJkZC52MS5Db21taXRSZXNwb25zZRI6CgVDbGFpbRIXLnNoYXJkZC52MS5DbGFpbVJlcXVlc3QaGC5zaGFyZGQudjEuQ2xhaW1SZXNwb25zZUIxWi9naXRodWIuY29tL3NoYXJkZC9zaGFyZGQvYXBpL3NoYXJkZC92MTtzaGFyZGR2MWIGcHJvdG8z");
+  fileDesc("Cghrdi5wcm90bxIJc2hhcmRkLnYxIoUBCgtSZWFkT3B0aW9ucxITCgthdF9mb2xsb3dlchgBIAEoCBIYChBtYXhfc3RhbGVuZXNzX21zGAIgASgNEg0KBXRyYWNrGAMgASgIEhMKC3dpdGhfZXhwaXJ5GAQgASgIEhMKC3N0YXRlX3Rva2VuGAUgASgMEg4KBmxhdGVzdBgGIAEoCCJ4CgxCZWdpblJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhMKC3N0YXRlX3Rva2VuGAMgASgMEg8KB3JlbGVhc2UYBCABKAgSFQoNY2FsbGVyX3JlbmV3cxgFIAEoCBIPCgd2ZXJzaW9uGAYgASgEIjUKDUJlZ2luUmVzcG9uc2USEwoLc3RhdGVfdG9rZW4YASABKAwSDwoHdmVyc2lvbhgCIAEoBCI/CgpHZXRSZXF1ZXN0EgsKA2tleRgBIAEoDBIkCgRyZWFkGAIgASgLMhYuc2hhcmRkLnYxLlJlYWRPcHRpb25zIloKC0dldFJlc3BvbnNlEg0KBXZhbHVlGAEgASgMEg8KB3ZlcnNpb24YAiABKAQSEgoKcmVhZF90b2tlbhgDIAEoDBIXCg9leHBpcmVzX3VuaXhfbXMYBCABKAMiVAoPTXVsdGlHZXRSZXF1ZXN0EgwKBGtleXMYASADKAwSJAoEcmVhZBgCIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucxINCgVwYWdlZBgDIAEoCCJrChBNdWx0aUdldFJlc3BvbnNlEhwKBHJvd3MYASADKAsyDi5zaGFyZGQudjEuUm93EhAKCGFuc3dlcmVkGAIgASgNEhIKCnJlYWRfdG9rZW4YAyABKAwSEwoLc3RhdGVfdG9rZW4YBCABKAwiZAoKUHV0UmVxdWVzdBILCgNrZXkYASABKAwSDQoFdmFsdWUYAiABKAwSFwoKaWZfdmVyc2lvbhgDIAEoBEgAiAEBEhIKCnJlcXVlc3RfaWQYBCABKAlCDQoLX2lmX3ZlcnNpb24iHgoLUHV0UmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBCJYCg1EZWxldGVSZXF1ZXN0EgsKA2tleRgBIAEoDBIXCgppZl92ZXJzaW9uGAIgASgESACIAQESEgoKcmVxdWVzdF9pZBgDIAEoCUINCgtfaWZfdmVyc2lvbiIhCg5EZWxldGVSZXNwb25zZRIPCgd2ZXJzaW9uGAEgASgEIlcKEkRlbGV0ZVJhbmdlUmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSEgoKcmVxdWVzdF9pZBgDIAEoCRIRCgl1bmJvdW5kZWQYBCABKAgiJQoTRGVsZXRlUmFuZ2VSZXNwb25zZRIOCgZzaGFyZHMYASABKA0ilQIKCUJhdGNoU3RlcBIhCgNwdXQYASABKAsyEi5zaGFyZGQudjEuUHV0U3RlcEgAEicKBmRlbGV0ZRgCIAEoCzIVLnNoYXJkZC52MS5EZWxldGVTdGVwSAASMgoMZGVsZXRlX3JhbmdlGAMgASgLMhouc2hhcmRkLnYxLkRlbGV0ZVJhbmdlU3RlcEgAEiUKBWNoZWNrGAQgASgLMhQuc2hhcmRkLnYxLkNoZWNrU3RlcEgAEicKBm1vZGlmeRgFIAEoCzIVLnNoYXJkZC52MS5Nb2RpZnlTdGVwSAASMAoLcHV0X3N0YW1wZWQYBiABKAsyGS5zaGFyZGQudjEuUHV0U3RhbXBlZFN0ZXBIAEIGCgRzdGVwIj8KDlB1dFN0YW1wZWRTdGVwEg4KBnByZWZpeBgBIAEoDBINCgV2YWx1ZRgCIAEoDBIOCgZ0dGxfbXMYAyABKAQixQEKCk1vZGlmeVN0ZXASCwoDa2V5GAEgASgMEg4KBnR0bF9tcxgCIAEoBBINCgNwdXQYAyABKAxIABIPCgV0b3VjaBgEIAEoCEgAEg0KA2FkZBgFIAEoA0gAEg0KA21heBgGIAEoA0gAEg0KA21pbhgHIAEoA0gAEhAKBmFwcGVuZBgIIAEoDEgAEhgKDnB1dF9pZl9ncmVhdGVyGAkgASgMSAASFAoKYWRkX2JpbmFyeRgKIAEoEEgAQgsKCW9wZXJhdGlvbiIlCgdQdXRTdGVwEgsKA2tleRgBIAEoDBINCgV2YWx1ZRgCIAEoDCIZCgpEZWxldGVTdGVwEgsKA2tleRgBIAEoDCJACg9EZWxldGVSYW5nZVN0ZXASDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhEKCXVuYm91bmRlZBgDIAEoCCJuCglDaGVja1N0ZXASCwoDa2V5GAEgASgMEhAKBmFic2VudBgCIAEoCEgAEhEKB3ByZXNlbnQYAyABKAhIABIRCgd2ZXJzaW9uGAQgASgESAASDwoFdmFsdWUYBSABKAxIAEILCgljb25kaXRpb24iXQoMQmF0Y2hSZXF1ZXN0EiMKBXN0ZXBzGAEgAygLMhQuc2hhcmRkLnYxLkJhdGNoU3RlcBIUCgxyZXR1cm5fdmFsdWUYAiABKAgSEgoKcmVxdWVzdF9pZBgDIAEoCSJGCg1CYXRjaFJlc3BvbnNlEg8KB3ZlcnNpb24YASABKAQSDgoGbnVtYmVyGAIgASgDEhQKDHN0YW1wZWRfa2V5cxgDIAMoDCKCAQoLU2NhblJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEg0KBWxpbWl0GAMgASgNEg8KB3JldmVyc2UYBCABKAgSEQoJa2V5c19vbmx5GAUgASgIEiQKBHJlYWQYBiABKAsyFi5zaGFyZGQudjEuUmVhZE9wdGlvbnMiSwoDUm93EgsKA2tleRgBIAEoDBINCgV2YWx1ZRgCIAEoDBIPCgd2ZXJzaW9uGAMgASgEEhcKD2V4cGlyZXNfdW5peF9tcxgEIAEoAyJjCgxTY2FuUmVzcG9uc2USHAoEcm93cxgBIAMoCzIOLnNoYXJkZC52MS5Sb3cSDAoEbmV4dBgCIAEoDBISCgpyZWFkX3Rva2VuGAMgASgMEhMKC3N0YXRlX3Rva2VuGAQgASgMIlAKDENvdW50UmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSJAoEcmVhZBgDIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucyJjCg1Db3VudFJlc3BvbnNlEgwKBHJvd3MYASABKAQSDQoFYnl0ZXMYAiABKAQSDAoEbmV4dBgDIAEoDBISCgpyZWFkX3Rva2VuGAQgASgMEhMKC3N0YXRlX3Rva2VuGAUgASgMIjwKD0VzdGltYXRlUmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSDQoFcGFydHMYAyABKA0iLwoQRXN0aW1hdGVSZXNwb25zZRINCgVieXRlcxgBIAEoBBIMCgRrZXlzGAIgAygMImwKDUNvbW1pdFJlcXVlc3QSEwoLcmVhZF90b2tlbnMYASADKAwSIwoFc3RlcHMYAiADKAsyFC5zaGFyZGQudjEuQmF0Y2hTdGVwEg0KBWNsYWltGAMgASgMEhIKCnJlcXVlc3RfaWQYBCABKAkiTAoOQ29tbWl0UmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBBITCgtyZXF1ZXN0X2lkcxgCIAEoCBIUCgxzdGFtcGVkX2tleXMYAyADKAwiaAoMQ2xhaW1SZXF1ZXN0EhMKC3JlYWRfdG9rZW5zGAEgAygMEiMKBXN0ZXBzGAIgAygLMhQuc2hhcmRkLnYxLkJhdGNoU3RlcBIPCgdob2xkX21zGAMgASgNEg0KBWNsYWltGAQgASgMIh4KDUNsYWltUmVzcG9uc2USDQoFY2xhaW0YASABKAwy9gUKCUtWU2VydmljZRI0CgNHZXQSFS5zaGFyZGQudjEuR2V0UmVxdWVzdBoWLnNoYXJkZC52MS5HZXRSZXNwb25zZRJDCghNdWx0aUdldBIaLnNoYXJkZC52MS5NdWx0aUdldFJlcXVlc3QaGy5zaGFyZGQudjEuTXVsdGlHZXRSZXNwb25zZRI0CgNQdXQSFS5zaGFyZGQudjEuUHV0UmVxdWVzdBoWLnNoYXJkZC52MS5QdXRSZXNwb25zZRI9CgZEZWxldGUSGC5zaGFyZGQudjEuRGVsZXRlUmVxdWVzdBoZLnNoYXJkZC52MS5EZWxldGVSZXNwb25zZRJMCgtEZWxldGVSYW5nZRIdLnNoYXJkZC52MS5EZWxldGVSYW5nZVJlcXVlc3QaHi5zaGFyZGQudjEuRGVsZXRlUmFuZ2VSZXNwb25zZRI6CgVCYXRjaBIXLnNoYXJkZC52MS5CYXRjaFJlcXVlc3QaGC5zaGFyZGQudjEuQmF0Y2hSZXNwb25zZRI3CgRTY2FuEhYuc2hhcmRkLnYxLlNjYW5SZXF1ZXN0Ghcuc2hhcmRkLnYxLlNjYW5SZXNwb25zZRI6CgVDb3VudBIXLnNoYXJkZC52MS5Db3VudFJlcXVlc3QaGC5zaGFyZGQudjEuQ291bnRSZXNwb25zZRJDCghFc3RpbWF0ZRIaLnNoYXJkZC52MS5Fc3RpbWF0ZVJlcXVlc3QaGy5zaGFyZGQudjEuRXN0aW1hdGVSZXNwb25zZRI6CgVCZWdpbhIXLnNoYXJkZC52MS5CZWdpblJlcXVlc3QaGC5zaGFyZGQudjEuQmVnaW5SZXNwb25zZRI9CgZDb21taXQSGC5zaGFyZGQudjEuQ29tbWl0UmVxdWVzdBoZLnNoYXJkZC52MS5Db21taXRSZXNwb25zZRI6CgVDbGFpbRIXLnNoYXJkZC52MS5DbGFpbVJlcXVlc3QaGC5zaGFyZGQudjEuQ2xhaW1SZXNwb25zZUIxWi9naXRodWIuY29tL3NoYXJkZC9zaGFyZGQvYXBpL3NoYXJkZC92MTtzaGFyZGR2MWIGcHJvdG8z");
 
 /**
  * @generated from message shardd.v1.ReadOptions
@@ -801,6 +801,119 @@ export const ScanResponseSchema: GenMessage<ScanResponse> = /*@__PURE__*/
   messageDesc(file_kv, 24);
 
 /**
+ * @generated from message shardd.v1.CountRequest
+ */
+export type CountRequest = Message<"shardd.v1.CountRequest"> & {
+  /**
+   * @generated from field: bytes start = 1;
+   */
+  start: Uint8Array;
+
+  /**
+   * @generated from field: bytes end = 2;
+   */
+  end: Uint8Array;
+
+  /**
+   * @generated from field: shardd.v1.ReadOptions read = 3;
+   */
+  read?: ReadOptions | undefined;
+};
+
+/**
+ * Describes the message shardd.v1.CountRequest.
+ * Use `create(CountRequestSchema)` to create a new message.
+ */
+export const CountRequestSchema: GenMessage<CountRequest> = /*@__PURE__*/
+  messageDesc(file_kv, 25);
+
+/**
+ * @generated from message shardd.v1.CountResponse
+ */
+export type CountResponse = Message<"shardd.v1.CountResponse"> & {
+  /**
+   * @generated from field: uint64 rows = 1;
+   */
+  rows: bigint;
+
+  /**
+   * @generated from field: uint64 bytes = 2;
+   */
+  bytes: bigint;
+
+  /**
+   * @generated from field: bytes next = 3;
+   */
+  next: Uint8Array;
+
+  /**
+   * @generated from field: bytes read_token = 4;
+   */
+  readToken: Uint8Array;
+
+  /**
+   * @generated from field: bytes state_token = 5;
+   */
+  stateToken: Uint8Array;
+};
+
+/**
+ * Describes the message shardd.v1.CountResponse.
+ * Use `create(CountResponseSchema)` to create a new message.
+ */
+export const CountResponseSchema: GenMessage<CountResponse> = /*@__PURE__*/
+  messageDesc(file_kv, 26);
+
+/**
+ * @generated from message shardd.v1.EstimateRequest
+ */
+export type EstimateRequest = Message<"shardd.v1.EstimateRequest"> & {
+  /**
+   * @generated from field: bytes start = 1;
+   */
+  start: Uint8Array;
+
+  /**
+   * @generated from field: bytes end = 2;
+   */
+  end: Uint8Array;
+
+  /**
+   * @generated from field: uint32 parts = 3;
+   */
+  parts: number;
+};
+
+/**
+ * Describes the message shardd.v1.EstimateRequest.
+ * Use `create(EstimateRequestSchema)` to create a new message.
+ */
+export const EstimateRequestSchema: GenMessage<EstimateRequest> = /*@__PURE__*/
+  messageDesc(file_kv, 27);
+
+/**
+ * @generated from message shardd.v1.EstimateResponse
+ */
+export type EstimateResponse = Message<"shardd.v1.EstimateResponse"> & {
+  /**
+   * @generated from field: uint64 bytes = 1;
+   */
+  bytes: bigint;
+
+  /**
+   * @generated from field: repeated bytes keys = 2;
+   */
+  keys: Uint8Array[];
+};
+
+/**
+ * Describes the message shardd.v1.EstimateResponse.
+ * Use `create(EstimateResponseSchema)` to create a new message.
+ */
+export const EstimateResponseSchema: GenMessage<EstimateResponse> = /*@__PURE__*/
+  messageDesc(file_kv, 28);
+
+/**
  * @generated from message shardd.v1.CommitRequest
  */
 export type CommitRequest = Message<"shardd.v1.CommitRequest"> & {
@@ -830,7 +943,7 @@ export type CommitRequest = Message<"shardd.v1.CommitRequest"> & {
  * Use `create(CommitRequestSchema)` to create a new message.
  */
 export const CommitRequestSchema: GenMessage<CommitRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 25);
+  messageDesc(file_kv, 29);
 
 /**
  * @generated from message shardd.v1.CommitResponse
@@ -857,7 +970,7 @@ export type CommitResponse = Message<"shardd.v1.CommitResponse"> & {
  * Use `create(CommitResponseSchema)` to create a new message.
  */
 export const CommitResponseSchema: GenMessage<CommitResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 26);
+  messageDesc(file_kv, 30);
 
 /**
  * @generated from message shardd.v1.ClaimRequest
@@ -889,7 +1002,7 @@ export type ClaimRequest = Message<"shardd.v1.ClaimRequest"> & {
  * Use `create(ClaimRequestSchema)` to create a new message.
  */
 export const ClaimRequestSchema: GenMessage<ClaimRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 27);
+  messageDesc(file_kv, 31);
 
 /**
  * @generated from message shardd.v1.ClaimResponse
@@ -906,7 +1019,7 @@ export type ClaimResponse = Message<"shardd.v1.ClaimResponse"> & {
  * Use `create(ClaimResponseSchema)` to create a new message.
  */
 export const ClaimResponseSchema: GenMessage<ClaimResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 28);
+  messageDesc(file_kv, 32);
 
 /**
  * @generated from service shardd.v1.KVService
@@ -967,6 +1080,22 @@ export const KVService: GenService<{
     methodKind: "unary";
     input: typeof ScanRequestSchema;
     output: typeof ScanResponseSchema;
+  },
+  /**
+   * @generated from rpc shardd.v1.KVService.Count
+   */
+  count: {
+    methodKind: "unary";
+    input: typeof CountRequestSchema;
+    output: typeof CountResponseSchema;
+  },
+  /**
+   * @generated from rpc shardd.v1.KVService.Estimate
+   */
+  estimate: {
+    methodKind: "unary";
+    input: typeof EstimateRequestSchema;
+    output: typeof EstimateResponseSchema;
   },
   /**
    * @generated from rpc shardd.v1.KVService.Begin

@@ -28,7 +28,7 @@ from ._errors import (
     ShardError,
     UnavailableError,
 )
-from ._types import UNCOMMITTED, Call, Committed, Data, Duration, Event, Row, Stamped
+from ._types import UNCOMMITTED, Call, Committed, Count, Data, Duration, Event, Row, Stamped
 
 __all__ = [
     "DB",
@@ -40,6 +40,7 @@ __all__ = [
     "Committed",
     "ConditionFailedError",
     "ConflictError",
+    "Count",
     "Data",
     "DeniedError",
     "Duration",

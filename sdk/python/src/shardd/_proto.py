@@ -39,6 +39,8 @@ class Method:
 GET = Method("KVService", "Get", 1)
 MULTI_GET = Method("KVService", "MultiGet", 2)
 SCAN = Method("KVService", "Scan", 7)
+COUNT = Method("KVService", "Count", 11)
+ESTIMATE = Method("KVService", "Estimate", 12)
 PUT = Method("KVService", "Put", 3)
 DELETE = Method("KVService", "Delete", 4)
 BATCH = Method("KVService", "Batch", 6)

@@ -91,6 +91,14 @@ def to_row(row: Message) -> Row:
     return tuple.__new__(Row, (row.key, row.value, row.version, to_time(expires) if expires else None))  # skips a Python call
 
 
+class Count(NamedTuple):
+    """The exact size of a range."""
+
+    rows: int
+    bytes: int
+    """The size of their keys and values."""
+
+
 @dataclass(frozen=True, slots=True)
 class Committed:
     """The result of a batch or transaction."""

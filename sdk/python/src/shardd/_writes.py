@@ -154,7 +154,10 @@ class Overlay:
 
     def hides(self, key: bytes) -> bool:
         """Reports whether the stored row makes no difference to what a read returns."""
-        return (key in self.steps and _replaces(self.steps[key][0])) or any(key in span for span in self.cleared)
+        return (key in self.steps and _replaces(self.steps[key][0])) or self.is_cleared(key)
+
+    def is_cleared(self, key: bytes) -> bool:
+        return any(key in span for span in self.cleared)
 
     def kept(self, span: Span) -> list[Span]:
         """Returns the parts of a span that are not cleared, in key order."""

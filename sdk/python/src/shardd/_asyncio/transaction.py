@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import TypeVar
 
 from .._errors import ConditionFailedError, ConflictError, HistoryLostError, InvalidError, LockLostError, NotDoneError, ShardError
-from .._proto import BATCH, CLAIM, COMMIT, TRACKED, WITH_EXPIRY, Message, Method
+from .._proto import BATCH, CLAIM, COMMIT, MAX_KEYS, TRACKED, WITH_EXPIRY, Message, Method
 from .._retry import FIRST_LIMIT, Write
-from .._types import Committed, Data, Keys, Row, Span, span_of, to_keys
+from .._types import Committed, Count, Data, Keys, Row, Span, span_of, to_keys
 from .._writes import Overlay, Writes
 from . import runtime
 from .nodes import Context
@@ -169,6 +169,35 @@ class Transaction(_Atomic):
                 self._read_failed(error)
                 raise
         return [overlay.row(key, stored.get(key)) for key in wanted]
+
+    async def count(self, keys: Keys | None = None) -> Count:
+        """Returns the number and size of the rows that scan would return. The transaction depends on them as after a scan."""
+        span = self._span if keys is None else self._span.require(span_of(keys))
+        overlay = self._overlay.of(key for key in self._overlay.steps if key in span)
+        with self._context.report("count") as context:
+            try:
+                await self._begin(context)
+                return await self._count(context, span, overlay)
+            except BaseException as error:
+                self._read_failed(error)
+                raise
+
+    async def _count(self, context: Context, span: Span, overlay: Overlay) -> Count:
+        """Counts the stored rows that are not cleared, and then corrects that for each key that the transaction has written."""
+        rows = size = 0
+        for part in overlay.kept(span):
+            count = await self._reader.count(context, part)
+            rows, size = rows + count.rows, size + count.bytes
+        own = list(overlay.steps)
+        for first in range(0, len(own), MAX_KEYS):
+            written = own[first : first + MAX_KEYS]
+            asked = [key for key in written if not overlay.is_cleared(key)]
+            stored = dict(zip(asked, await self._reader.get(context, asked, untracked=True), strict=True))  # the count covers them
+            for key in written:
+                for sign, row in (-1, stored.get(key)), (1, overlay.row(key, stored.get(key))):
+                    if row:
+                        rows, size = rows + sign, size + sign * (len(key) + len(row.value))
+        return Count(rows, size)
 
     def scan(
         self,

@@ -9,12 +9,13 @@ from typing import TypeVar
 
 from .._directory import Directory, split_address
 from .._errors import InvalidError, OutcomeUnknownError
-from .._proto import CHANGES, DELETE, GET, MAX_KEYS, PUT, WATCH
+from .._proto import CHANGES, DELETE, ESTIMATE, GET, MAX_KEYS, PUT, WATCH
 from .._retry import AbsentError
 from .._security import Security
 from .._types import (
     OMITTED,
     Committed,
+    Count,
     Data,
     Duration,
     Event,
@@ -24,6 +25,7 @@ from .._types import (
     Row,
     Span,
     to_bytes,
+    to_int,
     to_keys,
     to_seconds,
     to_time,
@@ -36,6 +38,8 @@ from .streams import Follower
 from .transaction import Batch, Transaction, committed, update
 
 T = TypeVar("T")
+
+_MAX_PARTS = 1000
 
 
 class Range(Keys):
@@ -137,6 +141,40 @@ class Range(Keys):
         """
         span, reader = scan_span(self._span, after, limit, reverse), Reader(self._context, read_options(at_follower, stale, latest))
         return report_scan(self._context.within(timeout), lambda context: reader.scan(context, span, limit, reverse, keys_only))
+
+    def count(
+        self, *, latest: bool = False, at_follower: bool = False, stale: Duration | None = None, timeout: Duration | None = None
+    ) -> Count:
+        """Returns the number and size of the rows that scan would return. The nodes read all of them, but send only sums."""
+        reader = Reader(self._context, read_options(at_follower, stale, latest))
+        with self._context.report("count", timeout) as context:
+            try:
+                return reader.count(context, self._span)
+            finally:
+                reader.state.end()
+
+    def estimate(self, *, timeout: Duration | None = None) -> int:
+        """Returns the approximate bytes of the keys and values. Its cost follows the number of shards, and not that of rows."""
+        return (self._estimate("estimate", 1, timeout))[0]
+
+    def divide(self, parts: int, *, timeout: Duration | None = None) -> "list[Range]":
+        """Returns so many consecutive ranges that cover this one, and have about the same size. There are fewer if it has few rows.
+
+        To read them in one state, pass at to read.
+        """
+        if not 1 <= to_int(parts) <= _MAX_PARTS:
+            raise InvalidError(f"the number of parts is {parts}, but must be 1 to {_MAX_PARTS}")
+        _, keys = self._estimate("divide", parts, timeout)
+        ranges = [self._narrow(Span(start, end)) for start, end in zip([self.start, *keys], [*keys, self.end], strict=True)]
+        ranges[0]._is_open = ranges[-1]._is_open = self._is_open
+        return ranges
+
+    def _estimate(self, operation: str, parts: int, timeout: Duration | None) -> tuple[int, list[bytes]]:
+        with self._context.report(operation, timeout) as context:
+            if self._span.empty:
+                return 0, []
+            response = context.read(ESTIMATE, ESTIMATE.request(start=self.start, end=self.end, parts=parts))
+        return response.bytes, list(response.keys)
 
     def put(
         self,

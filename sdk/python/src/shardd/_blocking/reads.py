@@ -6,8 +6,8 @@ from collections.abc import Callable, Generator
 from contextlib import closing
 
 from .._errors import InvalidError
-from .._proto import BEGIN, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
-from .._types import Data, Duration, Row, Span, to_bytes, to_int, to_row, to_staleness
+from .._proto import BEGIN, COUNT, MAX_KEYS, MULTI_GET, SCAN, WITH_EXPIRY, Message, Method, ReadOptions
+from .._types import Count, Data, Duration, Row, Span, to_bytes, to_int, to_row, to_staleness
 from .nodes import Context
 from .states import State
 
@@ -48,7 +48,7 @@ class Reader:
             self.in_flight.remove(attempt)
 
     def _read(self, context: Context, method: Method, request: Message, further: bool) -> Message:
-        options = self._options
+        options = request.read
         if further and not (self.state.token or options.latest or options.max_staleness_ms):
             raise InvalidError(
                 "the nodes keep no state for the next page, so it would be of a later one: finalize the upgrade, or pass latest"
@@ -61,13 +61,24 @@ class Reader:
             self.read_tokens.append(response.read_token)
         return response
 
-    def get(self, context: Context, keys: list[bytes]) -> list[Row | None]:
+    def get(self, context: Context, keys: list[bytes], *, untracked: bool = False) -> list[Row | None]:
         rows: list[Row | None] = []
+        options = WITH_EXPIRY if untracked else self._options
         while asked := keys[len(rows) : len(rows) + MAX_KEYS]:
-            response = self._read(context, MULTI_GET, MULTI_GET.request(keys=asked, read=self._options, paged=True), bool(rows))
+            response = self._read(context, MULTI_GET, MULTI_GET.request(keys=asked, read=options, paged=True), bool(rows))
             found = {row.key: row for row in map(to_row, response.rows)}
             rows += [found.get(key) for key in asked[: response.answered]]
         return rows
+
+    def count(self, context: Context, span: Span) -> Count:
+        rows, size, further = 0, 0, False
+        while not span.empty:
+            page = self._read(context, COUNT, COUNT.request(start=span.start, end=span.end, read=self._options), further)
+            rows, size, further = rows + page.rows, size + page.bytes, True
+            if not page.next:
+                break
+            span = Span(page.next, span.end)
+        return Count(rows, size)
 
     def scan(self, context: Context, span: Span, limit: int | None, reverse: bool, keys_only: bool) -> Generator[Row, None, None]:
         state, further = self.state, False
