@@ -23,7 +23,7 @@ var showing = []string{
 	"backup list all", "backup schedule list", "backup status", "backup verify all", "backup watch",
 	"balance limits", "balance simulate --add-node zone=west", "balance status", "balance wait",
 	"debug latency", "debug zip DIR/report.zip", "doctor", "health", "status", "top --once", "version",
-	"export DIR/export.jsonl --skip-keyspaces", "get a", "scan", "ttl a", "watch a --limit 1", "changes",
+	"export DIR/export.jsonl --skip-keyspaces", "get a", "scan", "du", "ttl a", "watch a --limit 1", "changes",
 	"hot keys s2", "hot map", "hot shards", "locks", "views list", "watches",
 	"jobs list", "jobs show j1", "jobs watch j1",
 	"keyspace check prod", "keyspace list", "keyspace show prod",

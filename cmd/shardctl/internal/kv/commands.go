@@ -10,6 +10,6 @@ import (
 // Commands returns the top-level commands of this package.
 func Commands(o *env.Conn) []*cobra.Command {
 	return []*cobra.Command{
-		newGet(o), newPut(o), newDel(o), newScan(o), newCAS(o), newAdd(o), newTTL(o), newTxn(o), newWatch(o), newChanges(o),
+		newGet(o), newPut(o), newDel(o), newScan(o), newDU(o), newCAS(o), newAdd(o), newTTL(o), newTxn(o), newWatch(o), newChanges(o),
 	}
 }

@@ -22,6 +22,7 @@ type scanFlags struct {
 	limit    int
 	reverse  bool
 	keysOnly bool
+	count    bool
 	enc      input.Encoding
 	parallel int
 	from     readFlags
@@ -40,7 +41,7 @@ All rows are of one state, which includes every write that was acknowledged befo
 --stale they need not be, and may show a part of a transaction. The command reads from the shard leaders, unless you
 pass --follower or --stale.`,
 		Example: "  shardctl scan user/ --prefix --limit 10\n  shardctl scan a m --reverse --keys-only\n" +
-			"  shardctl scan --parallel 8 --stale 5s --labels zone=a > all.txt",
+			"  shardctl scan jobs/ --prefix --count\n  shardctl scan --parallel 8 --stale 5s --labels zone=a > all.txt",
 		Args: cobra.MaximumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
 			if f.prefix != "" && len(args) > 0 {
@@ -56,10 +57,17 @@ pass --follower or --stale.`,
 			if err != nil {
 				return err
 			}
-			return o.WithDB(c, func(ctx context.Context, db *client.DB) error {
+			connect := o.WithDB
+			if f.count { // it has nothing to show for a part of the range
+				connect = o.WithDBNoDeadline
+			}
+			return connect(c, func(ctx context.Context, db *client.DB) error {
 				r, err := f.bounds(db, args)
 				if err != nil {
 					return err
+				}
+				if f.count {
+					return printCount(ctx, c, r, o.JSON(), opts)
 				}
 				return f.run(ctx, c, r, o.JSON(), opts)
 			})
@@ -71,6 +79,10 @@ pass --follower or --stale.`,
 	fl.BoolVar(&f.reverse, "reverse", false, "list the keys in descending order")
 	fl.BoolVar(&f.keysOnly, "keys-only", false, "print the keys without their values")
 	fl.IntVar(&f.parallel, "parallel", 0, "number of shards to read in parallel; 0 reads one shard at a time")
+	fl.BoolVar(&f.count, "count", false, "print only the number of rows, and the bytes of their keys and values")
+	for _, other := range []string{"limit", "reverse", "keys-only", "parallel"} {
+		c.MarkFlagsMutuallyExclusive("count", other)
+	}
 	f.from.add(c)
 	f.enc.Add(c)
 	return c
@@ -118,10 +130,7 @@ func (f *scanFlags) run(
 	for row, err := range r.Scan(ctx, opts...) {
 		if err != nil {
 			_ = out.Flush() // print the rows before the error; the scan error matters more than a write error
-			if errors.Is(err, client.ErrSnapshotLost) {
-				return cli.Fail(cli.ExitFailed, "Run the command again, or add --latest if the rows need not be of one state.", "%v", err)
-			}
-			return err
+			return explainLoss(err)
 		}
 		switch {
 		case asJSON:
@@ -131,9 +140,9 @@ func (f *scanFlags) run(
 			}
 			err = enc.Encode(m)
 		case f.keysOnly:
-			_, err = fmt.Fprintln(out, f.show(row.Key))
+			_, err = fmt.Fprintln(out, show(f.enc, row.Key))
 		default:
-			_, err = fmt.Fprintf(out, "%s\t%s\n", f.show(row.Key), f.show(row.Value))
+			_, err = fmt.Fprintf(out, "%s\t%s\n", show(f.enc, row.Key), show(f.enc, row.Value))
 		}
 		if err != nil {
 			return err
@@ -142,8 +151,24 @@ func (f *scanFlags) run(
 	return out.Flush()
 }
 
-func (f *scanFlags) show(b []byte) string {
-	if f.enc.Hex {
+func printCount(ctx context.Context, c *cobra.Command, r *client.Range, asJSON bool, from []client.ReadOption) error {
+	count, err := r.Count(ctx, from...)
+	if err != nil {
+		return explainLoss(err)
+	}
+	return render.Print(c, asJSON, map[string]int64{"rows": count.Rows, "bytes": count.Bytes}, nil,
+		cli.Fields("rows", fmt.Sprint(count.Rows), "bytes", fmt.Sprint(count.Bytes)))
+}
+
+func explainLoss(err error) error {
+	if errors.Is(err, client.ErrSnapshotLost) {
+		return cli.Fail(cli.ExitFailed, "Run the command again, or add --latest if the rows need not be of one state.", "%v", err)
+	}
+	return err
+}
+
+func show(enc input.Encoding, b []byte) string {
+	if enc.Hex {
 		return hex.EncodeToString(b)
 	}
 	return cli.Quote(b)

@@ -134,7 +134,7 @@ func (f *watchFlags) print(w io.Writer, ev client.Event, asJSON bool) error {
 	}
 	object, words := render.WithVersion(ev.Version), []string{kind, fmt.Sprint(ev.Version)}
 	add := func(name string, b []byte) {
-		object, words = render.WithBytes(object, name, b), append(words, f.scan.show(b))
+		object, words = render.WithBytes(object, name, b), append(words, show(f.scan.enc, b))
 	}
 	switch object["kind"] = kind; ev.Kind {
 	case client.EventMark:

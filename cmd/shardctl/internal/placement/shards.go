@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 func newShards(o *env.Conn) *cobra.Command {
@@ -29,26 +31,57 @@ func newShards(o *env.Conn) *cobra.Command {
 
 func newShardsList(o *env.Conn) *cobra.Command {
 	var limit int
+	var prefix, node string
+	var enc input.Encoding
 	c := &cobra.Command{
-		Use:     "list",
+		Use:     "list [KEY --prefix]",
 		Short:   "List the shards in key order, starting with the meta shard",
-		Example: `  shardctl shards list --limit 20`,
-		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
-			var shards []shard
-			for s, err := range a.ListShards(ctx) {
-				if err != nil {
+		Example: "  shardctl shards list --limit 20\n  shardctl shards list orders/ --prefix --node n2",
+		Args:    cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) (err error) {
+			var only shardFilter
+			if only.prefix, err = enc.Read(prefix); err != nil {
+				return err
+			}
+			if c.Flags().Changed("node") {
+				if only.node, err = env.NodeID(c, o, node); err != nil {
 					return err
 				}
-				if limit > 0 && len(shards) == limit {
-					break
-				}
-				shards = append(shards, s)
 			}
-			return render.PrintList(c, o.JSON(), shards, render.ToShardJSON, shardColumns)
-		}),
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				var shards []shard
+				for s, err := range a.ListShards(ctx) {
+					if err != nil {
+						return err
+					}
+					if limit > 0 && len(shards) == limit {
+						break
+					}
+					if only.selects(s) {
+						shards = append(shards, s)
+					}
+				}
+				return render.PrintList(c, o.JSON(), shards, render.ToShardJSON, shardColumns)
+			})
+		},
 	}
 	c.Flags().IntVar(&limit, "limit", 0, "maximum number of shards to list; 0 lists all")
+	c.Flags().StringVar(&node, "node", "", "only the shards with a replica on this node, such as n3")
+	input.AddPrefix(c, &prefix, 0)
+	enc.Add(c)
 	return c
+}
+
+// shardFilter selects shards by their keys and replicas. Its zero value selects all.
+type shardFilter struct {
+	prefix []byte
+	node   uint64
+}
+
+func (f shardFilter) selects(s shard) bool {
+	_, hasKeys := wire.UserSpan(f.prefix, base.PrefixEnd(f.prefix)).Within(s.GetStart(), s.GetEnd())
+	onNode := slices.ContainsFunc(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) bool { return r.GetNodeId() == f.node })
+	return (hasKeys || len(f.prefix) == 0) && (onNode || f.node == 0)
 }
 
 type shard = *sharddv1.ShardInfo
