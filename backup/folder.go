@@ -246,8 +246,12 @@ func (f *folder) Delete(ctx context.Context, name string) error {
 	for dir != "." && f.root.Remove(filepath.Join(f.dir, dir)) == nil {
 		dir = filepath.Dir(dir)
 	}
-	if filepath.Base(name) == manifestName { // it must not come back after a crash, without its files
-		return f.syncDir(filepath.Join(f.dir, dir))
+	if filepath.Base(name) != manifestName {
+		return nil
+	}
+	// A manifest must not come back after a crash, without its files. Somebody may have removed its folder before.
+	if err := f.syncDir(filepath.Join(f.dir, dir)); !errors.Is(err, fs.ErrNotExist) {
+		return err
 	}
 	return nil
 }

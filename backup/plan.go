@@ -34,6 +34,9 @@ func NewInventory(s Storage) *Inventory {
 	return &Inventory{storage: s, sizes: make(map[string]map[string]int64), certain: make(map[string]bool)}
 }
 
+// Listings returns about how many requests the checks so far have made.
+func (v *Inventory) Listings() int { return v.pages }
+
 func (v *Inventory) list(ctx context.Context, s Storage, dir string) error {
 	entries, err := s.List(ctx, dir)
 	if v.names > maxNames {

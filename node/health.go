@@ -64,7 +64,10 @@ func (n *Node) addHealthChecks() {
 	add("progress", health.Finding, func() result { return health.Progress(n.governor.Stuck()) })
 	add("encryption", health.Finding, func() result { return health.Encryption(n.eng) })
 	add("log", health.Finding, ofMember(func(*member) result { return health.WriteAheadLog(n.eng.WALStatus(), !s.NoOverlap) }))
-	add("backups", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.backups.Trouble(), m.backups.Warning()) }))
+	add("backups", health.Finding, ofMember(func(m *member) result {
+		summary := m.backups.Summary()
+		return cmp.Or(health.FailOrWarn(m.backups.Trouble(), m.backups.Warning()), result{OK: summary != "", Detail: summary})
+	}))
 	add("standby", health.Finding, ofMember(func(m *member) result { return health.FailOrWarn(m.restores.Trouble(), m.restores.Warning()) }))
 	add("restores", health.Finding, ofMember(func(m *member) result {
 		warning, trouble := m.restores.CheckUnfinished(m.leadsMeta)

@@ -3,6 +3,7 @@
 //	catalog.go    the record of jobs and schedules in the meta shard
 //	serve.go      the admin RPCs, which any node serves
 //	schedule.go   when backups are due
+//	stored.go     which backups the storage really has
 //	retention.go  which backups are kept, with protection against a wrong clock
 //	prune.go      the step that deletes the other backups, and the rounds that only they need
 //	branch.go     how the backups of a cluster are told from those of its copy
@@ -134,6 +135,8 @@ type Service struct {
 	writing *semaphore.Weighted // capacity 1: a node writes one shard at a time, which bounds its memory
 	writers sync.Pool           // of *fileWriter, for their buffers
 
+	wakeChecks chan struct{} // capacity 1
+
 	wakeArchive chan struct{}       // capacity 1
 	recording   *semaphore.Weighted // capacity 1: held while the store's recording is changed or released
 	shipping    *semaphore.Weighted // capacity 1: a node ships for one call at a time, which bounds its memory
@@ -166,6 +169,7 @@ func New(cfg Config) *Service {
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: semaphore.NewWeighted(1),
 		wakeArchive: make(chan struct{}, 1), recording: semaphore.NewWeighted(1), shipping: semaphore.NewWeighted(1),
 		time: timekeeper{clock: cfg.Clock}, ages: timekeeper{clock: cfg.Earliest}, foundFull: make(map[string]bool),
+		wakeChecks: make(chan struct{}, 1),
 	}
 	s.mu.spared = make(map[string]int)
 	return s
@@ -189,6 +193,7 @@ func (s *Service) Run(ctx context.Context) {
 	archive.Go(func() { s.runArchive(ctx) })
 	archive.Go(func() { s.runAudits(ctx) })
 	archive.Go(func() { s.runProbes(ctx) })
+	archive.Go(func() { s.runStorageChecks(ctx) })
 	defer func() {
 		archive.Wait()
 		_ = s.recording.Acquire(context.WithoutCancel(ctx), 1) // for good, so that no call uses the engine afterwards
@@ -215,6 +220,7 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	err := s.updateIn(ctx, s.cfg.LeaderMeta, func(c catalog) error {
 		r := s.time.read()
 		c.forgetFuture(r)
+		c.expect()
 		c.askForBase(r.Now)
 		wait = c.queueDue(r.Now, time.Time{})
 		next = c.claim(s.cfg.Node, s.nowMS())

@@ -116,10 +116,13 @@ func (p *pruner) withoutOtherBranches(sc *pb.BackupSchedule, list []*pb.BackupIn
 	return rest
 }
 
-// Warning returns what an operator should do about schedules that work, or "". Only the coordinator tells.
+// Warning returns what an operator should do about backups, unless that is in Trouble, or "". Only the coordinator tells.
 func (s *Service) Warning() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if problem := (catalog{s.mu.shown}).firstProblem(timeOf(s.nowMS()), func(*pb.StoredBackup) bool { return true }); problem != "" {
+		return problem
+	}
 	for _, sc := range s.mu.shown.GetSchedules() {
 		if n := s.mu.spared[sc.Name]; n > 0 {
 			return fmt.Sprintf("a copy of this cluster or its original has run schedule %s too, so %d of its backups do not expire: "+

@@ -220,9 +220,11 @@ func (j *job) end(ctx, service context.Context, state pb.BackupState, failure er
 	if err := j.record(service, func(c catalog, r *pb.BackupJob) {
 		r.State, r.Error, r.EndedMs = state, errorText(failure), j.s.nowMS()
 		c.noteEnd(r)
+		c.expect()
 	}); err != nil {
 		return err
 	}
+	ctxutil.Poke(j.s.wakeChecks)
 	j.s.metrics.jobs.WithLabelValues(stateName(state)).Inc()
 	if p := j.Snapshot(); failure == nil {
 		j.log.Info("backup job ended", "state", stateName(state), "rows", p.Rows, "read_bytes", p.ReadBytes, "written_bytes", p.WrittenBytes)

@@ -2,6 +2,7 @@ package backups
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -20,6 +21,7 @@ type metrics struct {
 	archiveMoment     *prometheus.GaugeVec
 	jobs              *prometheus.CounterVec
 	lastGood, overdue *prometheus.GaugeVec
+	missing, checked  *prometheus.GaugeVec
 }
 
 func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
@@ -58,6 +60,9 @@ func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 		overdue: f.GaugeVec("shardd_backup_overdue_timestamp_seconds",
 			"Time at which a schedule will have missed two backups in a row, unless a backup succeeds first. If this time has passed, "+
 				"see `shardctl backup status`.", "schedule"),
+		missing: f.GaugeVec("shardd_backup_missing",
+			"1 while the storage lacks the last backup, or cannot be read.", "schedule"),
+		checked: f.GaugeVec("shardd_backup_checked_timestamp_seconds", "When the storage was last checked for the last backup.", "schedule"),
 	}
 	return m
 }
@@ -73,6 +78,8 @@ func (s *Service) show(c *pb.BackupCatalog) {
 		m.archiveFailing.Reset()
 		m.lastGood.Reset()
 		m.overdue.Reset()
+		m.missing.Reset()
+		m.checked.Reset()
 		return
 	}
 	for _, old := range s.mu.shown.GetSchedules() {
@@ -85,6 +92,7 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	if (catalog{s.mu.shown}).continuous() == nil && (catalog{c}).continuous() != nil {
 		ctxutil.Poke(s.wakeArchive)
 	}
+	m.showStored(catalog{s.mu.shown}, catalog{c})
 	s.mu.shown = c
 	if a := c.Archive; a == nil {
 		m.archiveMoment.Reset()
@@ -99,9 +107,37 @@ func (s *Service) show(c *pb.BackupCatalog) {
 	}
 	m.lastGood.WithLabelValues("").Set(float64(c.LastGoodMs / 1000))
 	for _, sc := range c.Schedules {
-		m.lastGood.WithLabelValues(sc.Name).Set(float64(sc.LastGoodMs / 1000))
-		m.overdue.WithLabelValues(sc.Name).Set(float64(overdueAt(sc).Unix()))
+		m.lastGood.WithLabelValues(sc.Name).Set(float64(catalog{c}.lastGoodMS(sc) / 1000))
+		m.overdue.WithLabelValues(sc.Name).Set(float64(catalog{c}.overdueAt(sc).Unix()))
 	}
+}
+
+// showStored sets the gauges of the checks of the storage.
+func (m *metrics) showStored(before, c catalog) {
+	records := c.reportedBySchedule()
+	for name := range before.reportedBySchedule() {
+		if records[name] == nil {
+			m.missing.DeleteLabelValues(name)
+			m.checked.DeleteLabelValues(name)
+		}
+	}
+	for name, b := range records {
+		missing := 0.0
+		if isMissing(b) || b.Error != "" {
+			missing = 1
+		}
+		m.missing.WithLabelValues(name).Set(missing)
+		m.checked.WithLabelValues(name).Set(float64(b.CheckedMs / 1000))
+	}
+}
+
+// reportedBySchedule has the latest record without a schedule under the empty name.
+func (c catalog) reportedBySchedule() map[string]*pb.StoredBackup {
+	records := make(map[string]*pb.StoredBackup)
+	for _, b := range c.reported() {
+		records[c.scheduleAt(b.Target).GetName()] = b
+	}
+	return records
 }
 
 // Trouble returns what is wrong with the last backup of a schedule or with the archive, or nil. Only the coordinator tells.
@@ -111,7 +147,16 @@ func (s *Service) Trouble() error {
 	if sc := find(s.mu.shown.GetSchedules(), func(sc *pb.BackupSchedule) bool { return sc.LastError != "" }); sc != nil {
 		return fmt.Errorf("the last backup of schedule %s failed: see `shardctl backup schedule list`", sc.Name)
 	}
-	return s.archiveTrouble(catalog{s.mu.shown})
+	c := catalog{s.mu.shown}
+	if err := s.archiveTrouble(c); err != nil {
+		return err
+	}
+	// The loss of another backup is only a warning. It may have been moved on purpose, and a cluster without backups is healthy too.
+	failsSchedule := func(b *pb.StoredBackup) bool { return isMissing(b) && c.scheduleAt(b.Target) != nil }
+	if problem := c.firstProblem(timeOf(s.nowMS()), failsSchedule); problem != "" {
+		return errors.New(problem)
+	}
+	return nil
 }
 
 // wantsArchive reports whether the catalog had a continuous schedule when this node last saw it as the coordinator.

@@ -28,8 +28,8 @@ func nextRun(sc *pb.BackupSchedule, t time.Time) time.Time {
 }
 
 // overdueAt leaves a backup the time until the next one is due.
-func overdueAt(sc *pb.BackupSchedule) time.Time {
-	return nextRun(sc, nextRun(sc, timeOf(cmp.Or(sc.LastGoodMs, sc.CreatedMs))))
+func (c catalog) overdueAt(sc *pb.BackupSchedule) time.Time {
+	return nextRun(sc, nextRun(sc, timeOf(cmp.Or(c.lastGoodMS(sc), sc.CreatedMs))))
 }
 
 // forgetFuture corrects the times that a clock has left behind when it was ahead (B6). Otherwise no backup, no full backup and no

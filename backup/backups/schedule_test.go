@@ -24,7 +24,7 @@ func TestAScheduleMakesOneBackupForEachTimeAndAFullOneWeekly(t *testing.T) {
 			j.Progress.Base = "before"
 		}
 		c.noteEnd(j)
-		if c.queueDue(now.Add(time.Hour), time.Time{}); c.claim(1, 0) != nil || !overdueAt(sc).Equal(now.AddDate(0, 0, 2)) {
+		if c.queueDue(now.Add(time.Hour), time.Time{}); c.claim(1, 0) != nil || !c.overdueAt(sc).Equal(now.AddDate(0, 0, 2)) {
 			t.Fatalf("day %d: %v", day, c)
 		}
 		now = now.AddDate(0, 0, 1)
@@ -99,7 +99,7 @@ func TestAScheduleForgetsTheTimesOfAClockThatWasAhead(t *testing.T) {
 
 	c.forgetFuture(clock.Reading{Now: now, Steady: clock.Settles})
 	midnight := now.Add(12 * time.Hour)
-	if sc.NextMs != unixMS(midnight) || !overdueAt(sc).Equal(midnight.AddDate(0, 0, 1)) || c.LastGoodMs != unixMS(now) {
+	if sc.NextMs != unixMS(midnight) || !c.overdueAt(sc).Equal(midnight.AddDate(0, 0, 1)) || c.LastGoodMs != unixMS(now) {
 		t.Errorf("after the jump: %v", c)
 	}
 	c.queueDue(midnight, time.Time{})

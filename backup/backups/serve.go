@@ -181,11 +181,17 @@ func (s *Service) DeleteBackup(ctx context.Context, req *pb.DeleteBackupRequest)
 			return err
 		}
 		return nil
-	}); err != nil {
+	}); err != nil && !s.expects(ctx, req.Url, req.Id) {
 		return nil, err
 	}
 	j, err := s.queue(ctx, &pb.BackupJob{Spec: &pb.BackupSpec{Url: req.Url}, Deletes: req.Id, Token: req.Token}, time.Time{})
 	return &pb.DeleteBackupResponse{Job: j}, err
+}
+
+// expects reports whether the catalog expects a backup at a URL. Deleting it is how an operator accepts its loss.
+func (s *Service) expects(ctx context.Context, url, id string) bool {
+	c, err := s.read(ctx)
+	return err == nil && slices.ContainsFunc(c.Stored, func(b *pb.StoredBackup) bool { return b.ExpectedId == id && b.Target.Url == url })
 }
 
 // CancelBackup implements BackupService.
@@ -214,6 +220,7 @@ func (s *Service) BackupStatus(ctx context.Context, _ *pb.BackupStatusRequest) (
 	explainArchive(c.GetArchive())
 	resp := &pb.BackupStatusResponse{Catalog: c.BackupCatalog}
 	if err == nil {
+		c.explainStored(s.cfg.Clock.Wall())
 		resp.Catalog.Standby, err = s.cfg.Standby(ctx, s.cfg.Meta)
 	}
 	if err == nil {
@@ -272,7 +279,8 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 			c.Schedules = slices.DeleteFunc(c.Schedules, func(old *pb.BackupSchedule) bool { return old == sc })
 			sc = &pb.BackupSchedule{Name: asked.Name, CreatedMs: s.nowMS(), NextMs: s.nowMS()}
 			c.Schedules = append(c.Schedules, sc)
-		case sc.LastError != "", sc.Continuous && c.Archive.GetRound() > 0 && c.Archive.Base+c.Archive.NextBase+c.Archive.Damage == "":
+		case sc.LastError != "", isMissing(c.stored(sc.Spec)), c.lastGoodMS(sc) < sc.LastGoodMs,
+			sc.Continuous && c.Archive.GetRound() > 0 && c.Archive.Base+c.Archive.NextBase+c.Archive.Damage == "":
 			sc.NextMs = s.nowMS()
 		case sc.Cron != asked.Cron:
 			sc.NextMs = unixMS(nextRun(asked, s.cfg.Clock.Wall()))

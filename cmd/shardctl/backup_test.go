@@ -195,9 +195,9 @@ func TestBackupsInS3(t *testing.T) {
 	keys := func(secret string) string {
 		return v.file("keys", fmt.Sprintf("[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n", user, secret))
 	}
-	u := newBackupUser(t, func(c *node.Config) {
-		c.Settings.Backup = node.BackupAccess{S3Endpoint: "http://" + addr, S3CredentialsFile: keys("wrong SECRET")}
-	})
+	access := node.BackupAccess{S3Endpoint: "http://" + addr, S3CredentialsFile: keys("wrong SECRET")}
+	tune := func(c *node.Config) { c.Settings.Backup = access }
+	u := newBackupUser(t, tune)
 	s3, err := minio.New(addr, &minio.Options{Creds: credentials.NewStaticV4(user, password, "")})
 	if err != nil {
 		t.Fatal(err)
@@ -214,4 +214,27 @@ func TestBackupsInS3(t *testing.T) {
 			t.Errorf("left over: %s, %v", o.Key, o.Err)
 		}
 	}
+	u.noticesDeletionBy(newBackupUser(t, tune), "s3://backups/shared")
+}
+
+// noticesDeletionBy has another cluster delete the only backup of a schedule.
+func (u backupUser) noticesDeletionBy(other backupUser, url string) {
+	u.run("backup schedule set nightly "+url, 0, "is set")
+	u.until("a backup", func() bool { return strings.Contains(u.run("backup status", 0, ""), " at "+url+"; taken") })
+	u.run("health", 0, `backups +ok +the newest backup(?s:.*)checked`)
+	other.run("backup delete --yes "+url, 0, "is deleted", u.list(url)[0].ID)
+	u.until("the loss", func() bool { return strings.Contains(u.run("backup status", 0, ""), "is missing") })
+	u.run("health", cli.ExitUnhealthy, `backups +BAD +the last backup of schedule(?s:.*)checked`)
+	u.run("backup schedule list", 0, "nightly .* never")
+	if status := u.run("backup status", 0, ""); strings.Contains(status, "newest backup of all keys") {
+		u.Errorf("a backup is still named:\n%s", status)
+	}
+}
+
+func TestABackupThatAnotherClusterDeletesIsMissed(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		dir := t.TempDir()
+		tune := func(c *node.Config) { c.Settings.Backup.Dir = dir }
+		newBackupUser(t, tune).noticesDeletionBy(newBackupUser(t, tune), "shared")
+	})
 }

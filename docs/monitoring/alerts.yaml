@@ -197,6 +197,17 @@ groups:
           description: "The schedule has missed two backups since its last successful one. `shardctl backup status` says why."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddbackupoverdue
 
+      - alert: SharddBackupMissing
+        expr: >-
+          time() - max by (job, schedule) (shardd_backup_checked_timestamp_seconds)
+          and max by (job, schedule) (shardd_backup_missing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The storage lacks the last backup{{ with $labels.schedule }} of the schedule {{ . }}{{ end }}, or cannot be read"
+          description: "The storage was last read {{ $value | humanizeDuration }} ago. `shardctl backup status` says what it had."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddbackupmissing
+
       - alert: SharddRestorePointOld
         expr: >-
           time() - max by (job) (shardd_backup_archive_restore_point_timestamp_seconds) > 300

@@ -310,6 +310,26 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddBackupOverdue", severity="warning"}', value: 1}
 
+  - name: a backup that disappears
+    interval: 1m
+    input_series:
+      - {series: 'shardd_backup_missing{job="shardd", instance="n1", schedule="s"}', values: '0x10 1x20'}
+      - {series: 'shardd_backup_checked_timestamp_seconds{job="shardd", instance="n1", schedule="s"}', values: '0+60x31'}
+      - {series: 'shardd_backup_missing{job="shardd", instance="n1"}', values: '0x20 1x10'}
+      - {series: 'shardd_backup_checked_timestamp_seconds{job="shardd", instance="n1"}', values: '0+60x20 1200x10'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count by (alertname, schedule) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="SharddBackupMissing", schedule="s"}', value: 1}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 28m
+        exp_samples:
+          - {labels: '{alertname="SharddBackupMissing", severity="warning"}', value: 2}
+
   - name: an archive and a standby that stop
     interval: 1m
     input_series:

@@ -497,7 +497,7 @@ type BackupSchedule struct {
 	CreatedMs  uint64 `protobuf:"varint,7,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
 	NextMs     uint64 `protobuf:"varint,8,opt,name=next_ms,json=nextMs,proto3" json:"next_ms,omitempty"`
 	LastFullMs uint64 `protobuf:"varint,9,opt,name=last_full_ms,json=lastFullMs,proto3" json:"last_full_ms,omitempty"`
-	// The moment of the last good backup.
+	// The moment of the last good backup. In BackupStatus, it is no later than that of the newest backup in the storage.
 	LastGoodMs    uint64 `protobuf:"varint,10,opt,name=last_good_ms,json=lastGoodMs,proto3" json:"last_good_ms,omitempty"`
 	LastError     string `protobuf:"bytes,11,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -636,7 +636,13 @@ type BackupCatalog struct {
 	Branch       string `protobuf:"bytes,7,opt,name=branch,proto3" json:"branch,omitempty"`
 	ParentBranch string `protobuf:"bytes,8,opt,name=parent_branch,json=parentBranch,proto3" json:"parent_branch,omitempty"`
 	// The unfinished restores. Only BackupStatus has them.
-	Restores      []*ReplayState `protobuf:"bytes,9,rep,name=restores,proto3" json:"restores,omitempty"`
+	Restores []*ReplayState `protobuf:"bytes,9,rep,name=restores,proto3" json:"restores,omitempty"`
+	// What the storage has of each schedule, and at the last few other URLs with backups of all keys.
+	Stored []*StoredBackup `protobuf:"bytes,10,rep,name=stored,proto3" json:"stored,omitempty"`
+	// The last job that stored accounts for. This is for the nodes, and may change with any release.
+	StoredUpToJob string `protobuf:"bytes,11,opt,name=stored_up_to_job,json=storedUpToJob,proto3" json:"stored_up_to_job,omitempty"`
+	// The one of stored with the newest backup of all keys, if there is one. Only BackupStatus has it.
+	Newest        *StoredBackup `protobuf:"bytes,12,opt,name=newest,proto3" json:"newest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -734,6 +740,126 @@ func (x *BackupCatalog) GetRestores() []*ReplayState {
 	return nil
 }
 
+func (x *BackupCatalog) GetStored() []*StoredBackup {
+	if x != nil {
+		return x.Stored
+	}
+	return nil
+}
+
+func (x *BackupCatalog) GetStoredUpToJob() string {
+	if x != nil {
+		return x.StoredUpToJob
+	}
+	return ""
+}
+
+func (x *BackupCatalog) GetNewest() *StoredBackup {
+	if x != nil {
+		return x.Newest
+	}
+	return nil
+}
+
+// StoredBackup is the newest complete backup of this cluster that the meta shard's leader has found for a URL and a key range.
+type StoredBackup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its URL and keys count.
+	Target *BackupSpec `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	// Empty if there is none.
+	Id       string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	MomentMs uint64 `protobuf:"varint,3,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
+	// When the storage last had that backup, or none. 0: it has yet to be checked.
+	CheckedMs uint64 `protobuf:"varint,4,opt,name=checked_ms,json=checkedMs,proto3" json:"checked_ms,omitempty"`
+	// Why the storage could not be read since.
+	Error string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
+	// The newest backup that the cluster has made and has not deleted. It is missing if id is lower.
+	ExpectedId string `protobuf:"bytes,6,opt,name=expected_id,json=expectedId,proto3" json:"expected_id,omitempty"`
+	// What an operator should know and do. Only BackupStatus has it.
+	Problem       string `protobuf:"bytes,7,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredBackup) Reset() {
+	*x = StoredBackup{}
+	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredBackup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredBackup) ProtoMessage() {}
+
+func (x *StoredBackup) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredBackup.ProtoReflect.Descriptor instead.
+func (*StoredBackup) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *StoredBackup) GetTarget() *BackupSpec {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *StoredBackup) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *StoredBackup) GetMomentMs() uint64 {
+	if x != nil {
+		return x.MomentMs
+	}
+	return 0
+}
+
+func (x *StoredBackup) GetCheckedMs() uint64 {
+	if x != nil {
+		return x.CheckedMs
+	}
+	return 0
+}
+
+func (x *StoredBackup) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *StoredBackup) GetExpectedId() string {
+	if x != nil {
+		return x.ExpectedId
+	}
+	return ""
+}
+
+func (x *StoredBackup) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
 type PastTimeline struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Timeline uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
@@ -751,7 +877,7 @@ type PastTimeline struct {
 
 func (x *PastTimeline) Reset() {
 	*x = PastTimeline{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	mi := &file_shardd_v1_backup_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -763,7 +889,7 @@ func (x *PastTimeline) String() string {
 func (*PastTimeline) ProtoMessage() {}
 
 func (x *PastTimeline) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[5]
+	mi := &file_shardd_v1_backup_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -776,7 +902,7 @@ func (x *PastTimeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PastTimeline.ProtoReflect.Descriptor instead.
 func (*PastTimeline) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PastTimeline) GetTimeline() uint64 {
@@ -870,7 +996,7 @@ type ArchiveState struct {
 
 func (x *ArchiveState) Reset() {
 	*x = ArchiveState{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	mi := &file_shardd_v1_backup_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -882,7 +1008,7 @@ func (x *ArchiveState) String() string {
 func (*ArchiveState) ProtoMessage() {}
 
 func (x *ArchiveState) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[6]
+	mi := &file_shardd_v1_backup_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -895,7 +1021,7 @@ func (x *ArchiveState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArchiveState.ProtoReflect.Descriptor instead.
 func (*ArchiveState) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ArchiveState) GetTimeline() uint64 {
@@ -1089,7 +1215,7 @@ type RestorableTimes struct {
 
 func (x *RestorableTimes) Reset() {
 	*x = RestorableTimes{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[7]
+	mi := &file_shardd_v1_backup_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1101,7 +1227,7 @@ func (x *RestorableTimes) String() string {
 func (*RestorableTimes) ProtoMessage() {}
 
 func (x *RestorableTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[7]
+	mi := &file_shardd_v1_backup_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,7 +1240,7 @@ func (x *RestorableTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorableTimes.ProtoReflect.Descriptor instead.
 func (*RestorableTimes) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RestorableTimes) GetTimeline() string {
@@ -1198,7 +1324,7 @@ type BackupInfo struct {
 
 func (x *BackupInfo) Reset() {
 	*x = BackupInfo{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[8]
+	mi := &file_shardd_v1_backup_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1210,7 +1336,7 @@ func (x *BackupInfo) String() string {
 func (*BackupInfo) ProtoMessage() {}
 
 func (x *BackupInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[8]
+	mi := &file_shardd_v1_backup_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1223,7 +1349,7 @@ func (x *BackupInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupInfo.ProtoReflect.Descriptor instead.
 func (*BackupInfo) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *BackupInfo) GetId() string {
@@ -1377,7 +1503,7 @@ type CreateBackupRequest struct {
 
 func (x *CreateBackupRequest) Reset() {
 	*x = CreateBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[9]
+	mi := &file_shardd_v1_backup_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1389,7 +1515,7 @@ func (x *CreateBackupRequest) String() string {
 func (*CreateBackupRequest) ProtoMessage() {}
 
 func (x *CreateBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[9]
+	mi := &file_shardd_v1_backup_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,7 +1528,7 @@ func (x *CreateBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBackupRequest.ProtoReflect.Descriptor instead.
 func (*CreateBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CreateBackupRequest) GetSpec() *BackupSpec {
@@ -1428,7 +1554,7 @@ type CreateBackupResponse struct {
 
 func (x *CreateBackupResponse) Reset() {
 	*x = CreateBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[10]
+	mi := &file_shardd_v1_backup_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1566,7 @@ func (x *CreateBackupResponse) String() string {
 func (*CreateBackupResponse) ProtoMessage() {}
 
 func (x *CreateBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[10]
+	mi := &file_shardd_v1_backup_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1579,7 @@ func (x *CreateBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBackupResponse.ProtoReflect.Descriptor instead.
 func (*CreateBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CreateBackupResponse) GetJob() *BackupJob {
@@ -1474,7 +1600,7 @@ type DeleteBackupRequest struct {
 
 func (x *DeleteBackupRequest) Reset() {
 	*x = DeleteBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[11]
+	mi := &file_shardd_v1_backup_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1486,7 +1612,7 @@ func (x *DeleteBackupRequest) String() string {
 func (*DeleteBackupRequest) ProtoMessage() {}
 
 func (x *DeleteBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[11]
+	mi := &file_shardd_v1_backup_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1499,7 +1625,7 @@ func (x *DeleteBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBackupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteBackupRequest) GetUrl() string {
@@ -1532,7 +1658,7 @@ type DeleteBackupResponse struct {
 
 func (x *DeleteBackupResponse) Reset() {
 	*x = DeleteBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[12]
+	mi := &file_shardd_v1_backup_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1670,7 @@ func (x *DeleteBackupResponse) String() string {
 func (*DeleteBackupResponse) ProtoMessage() {}
 
 func (x *DeleteBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[12]
+	mi := &file_shardd_v1_backup_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1683,7 @@ func (x *DeleteBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBackupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeleteBackupResponse) GetJob() *BackupJob {
@@ -1576,7 +1702,7 @@ type CancelBackupRequest struct {
 
 func (x *CancelBackupRequest) Reset() {
 	*x = CancelBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[13]
+	mi := &file_shardd_v1_backup_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +1714,7 @@ func (x *CancelBackupRequest) String() string {
 func (*CancelBackupRequest) ProtoMessage() {}
 
 func (x *CancelBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[13]
+	mi := &file_shardd_v1_backup_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +1727,7 @@ func (x *CancelBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelBackupRequest.ProtoReflect.Descriptor instead.
 func (*CancelBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CancelBackupRequest) GetId() string {
@@ -1620,7 +1746,7 @@ type CancelBackupResponse struct {
 
 func (x *CancelBackupResponse) Reset() {
 	*x = CancelBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[14]
+	mi := &file_shardd_v1_backup_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1632,7 +1758,7 @@ func (x *CancelBackupResponse) String() string {
 func (*CancelBackupResponse) ProtoMessage() {}
 
 func (x *CancelBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[14]
+	mi := &file_shardd_v1_backup_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1645,7 +1771,7 @@ func (x *CancelBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelBackupResponse.ProtoReflect.Descriptor instead.
 func (*CancelBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CancelBackupResponse) GetJob() *BackupJob {
@@ -1663,7 +1789,7 @@ type BackupStatusRequest struct {
 
 func (x *BackupStatusRequest) Reset() {
 	*x = BackupStatusRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[15]
+	mi := &file_shardd_v1_backup_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1675,7 +1801,7 @@ func (x *BackupStatusRequest) String() string {
 func (*BackupStatusRequest) ProtoMessage() {}
 
 func (x *BackupStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[15]
+	mi := &file_shardd_v1_backup_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1688,7 +1814,7 @@ func (x *BackupStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatusRequest.ProtoReflect.Descriptor instead.
 func (*BackupStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{16}
 }
 
 type BackupStatusResponse struct {
@@ -1700,7 +1826,7 @@ type BackupStatusResponse struct {
 
 func (x *BackupStatusResponse) Reset() {
 	*x = BackupStatusResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[16]
+	mi := &file_shardd_v1_backup_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1712,7 +1838,7 @@ func (x *BackupStatusResponse) String() string {
 func (*BackupStatusResponse) ProtoMessage() {}
 
 func (x *BackupStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[16]
+	mi := &file_shardd_v1_backup_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1725,7 +1851,7 @@ func (x *BackupStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatusResponse.ProtoReflect.Descriptor instead.
 func (*BackupStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BackupStatusResponse) GetCatalog() *BackupCatalog {
@@ -1744,7 +1870,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[17]
+	mi := &file_shardd_v1_backup_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +1882,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[17]
+	mi := &file_shardd_v1_backup_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +1895,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListBackupsRequest) GetUrl() string {
@@ -1788,7 +1914,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[18]
+	mi := &file_shardd_v1_backup_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +1926,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[18]
+	mi := &file_shardd_v1_backup_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +1939,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*BackupInfo {
@@ -1837,7 +1963,7 @@ type VerifyBackupRequest struct {
 
 func (x *VerifyBackupRequest) Reset() {
 	*x = VerifyBackupRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[19]
+	mi := &file_shardd_v1_backup_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1849,7 +1975,7 @@ func (x *VerifyBackupRequest) String() string {
 func (*VerifyBackupRequest) ProtoMessage() {}
 
 func (x *VerifyBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[19]
+	mi := &file_shardd_v1_backup_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1862,7 +1988,7 @@ func (x *VerifyBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyBackupRequest.ProtoReflect.Descriptor instead.
 func (*VerifyBackupRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *VerifyBackupRequest) GetUrl() string {
@@ -1910,7 +2036,7 @@ type VerifyBackupResponse struct {
 
 func (x *VerifyBackupResponse) Reset() {
 	*x = VerifyBackupResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	mi := &file_shardd_v1_backup_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1922,7 +2048,7 @@ func (x *VerifyBackupResponse) String() string {
 func (*VerifyBackupResponse) ProtoMessage() {}
 
 func (x *VerifyBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[20]
+	mi := &file_shardd_v1_backup_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1935,7 +2061,7 @@ func (x *VerifyBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyBackupResponse.ProtoReflect.Descriptor instead.
 func (*VerifyBackupResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *VerifyBackupResponse) GetBackup() *BackupInfo {
@@ -1990,7 +2116,7 @@ type VerifiedRounds struct {
 
 func (x *VerifiedRounds) Reset() {
 	*x = VerifiedRounds{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[21]
+	mi := &file_shardd_v1_backup_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +2128,7 @@ func (x *VerifiedRounds) String() string {
 func (*VerifiedRounds) ProtoMessage() {}
 
 func (x *VerifiedRounds) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[21]
+	mi := &file_shardd_v1_backup_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +2141,7 @@ func (x *VerifiedRounds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedRounds.ProtoReflect.Descriptor instead.
 func (*VerifiedRounds) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *VerifiedRounds) GetTimeline() uint64 {
@@ -2069,7 +2195,7 @@ type SetBackupScheduleRequest struct {
 
 func (x *SetBackupScheduleRequest) Reset() {
 	*x = SetBackupScheduleRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[22]
+	mi := &file_shardd_v1_backup_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2207,7 @@ func (x *SetBackupScheduleRequest) String() string {
 func (*SetBackupScheduleRequest) ProtoMessage() {}
 
 func (x *SetBackupScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[22]
+	mi := &file_shardd_v1_backup_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2220,7 @@ func (x *SetBackupScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBackupScheduleRequest.ProtoReflect.Descriptor instead.
 func (*SetBackupScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SetBackupScheduleRequest) GetSchedule() *BackupSchedule {
@@ -2113,7 +2239,7 @@ type SetBackupScheduleResponse struct {
 
 func (x *SetBackupScheduleResponse) Reset() {
 	*x = SetBackupScheduleResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[23]
+	mi := &file_shardd_v1_backup_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2125,7 +2251,7 @@ func (x *SetBackupScheduleResponse) String() string {
 func (*SetBackupScheduleResponse) ProtoMessage() {}
 
 func (x *SetBackupScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[23]
+	mi := &file_shardd_v1_backup_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2138,7 +2264,7 @@ func (x *SetBackupScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBackupScheduleResponse.ProtoReflect.Descriptor instead.
 func (*SetBackupScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetBackupScheduleResponse) GetSchedule() *BackupSchedule {
@@ -2157,7 +2283,7 @@ type RemoveBackupScheduleRequest struct {
 
 func (x *RemoveBackupScheduleRequest) Reset() {
 	*x = RemoveBackupScheduleRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[24]
+	mi := &file_shardd_v1_backup_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2169,7 +2295,7 @@ func (x *RemoveBackupScheduleRequest) String() string {
 func (*RemoveBackupScheduleRequest) ProtoMessage() {}
 
 func (x *RemoveBackupScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[24]
+	mi := &file_shardd_v1_backup_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2182,7 +2308,7 @@ func (x *RemoveBackupScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBackupScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RemoveBackupScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RemoveBackupScheduleRequest) GetName() string {
@@ -2201,7 +2327,7 @@ type RemoveBackupScheduleResponse struct {
 
 func (x *RemoveBackupScheduleResponse) Reset() {
 	*x = RemoveBackupScheduleResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[25]
+	mi := &file_shardd_v1_backup_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +2339,7 @@ func (x *RemoveBackupScheduleResponse) String() string {
 func (*RemoveBackupScheduleResponse) ProtoMessage() {}
 
 func (x *RemoveBackupScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[25]
+	mi := &file_shardd_v1_backup_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +2352,7 @@ func (x *RemoveBackupScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBackupScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RemoveBackupScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RemoveBackupScheduleResponse) GetSchedule() *BackupSchedule {
@@ -2244,7 +2370,7 @@ type WakeBackupsRequest struct {
 
 func (x *WakeBackupsRequest) Reset() {
 	*x = WakeBackupsRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[26]
+	mi := &file_shardd_v1_backup_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2256,7 +2382,7 @@ func (x *WakeBackupsRequest) String() string {
 func (*WakeBackupsRequest) ProtoMessage() {}
 
 func (x *WakeBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[26]
+	mi := &file_shardd_v1_backup_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2269,7 +2395,7 @@ func (x *WakeBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WakeBackupsRequest.ProtoReflect.Descriptor instead.
 func (*WakeBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{27}
 }
 
 type WakeBackupsResponse struct {
@@ -2280,7 +2406,7 @@ type WakeBackupsResponse struct {
 
 func (x *WakeBackupsResponse) Reset() {
 	*x = WakeBackupsResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[27]
+	mi := &file_shardd_v1_backup_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2292,7 +2418,7 @@ func (x *WakeBackupsResponse) String() string {
 func (*WakeBackupsResponse) ProtoMessage() {}
 
 func (x *WakeBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[27]
+	mi := &file_shardd_v1_backup_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2305,7 +2431,7 @@ func (x *WakeBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WakeBackupsResponse.ProtoReflect.Descriptor instead.
 func (*WakeBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{28}
 }
 
 type CheckBackupLocationRequest struct {
@@ -2321,7 +2447,7 @@ type CheckBackupLocationRequest struct {
 
 func (x *CheckBackupLocationRequest) Reset() {
 	*x = CheckBackupLocationRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[28]
+	mi := &file_shardd_v1_backup_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2333,7 +2459,7 @@ func (x *CheckBackupLocationRequest) String() string {
 func (*CheckBackupLocationRequest) ProtoMessage() {}
 
 func (x *CheckBackupLocationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[28]
+	mi := &file_shardd_v1_backup_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2346,7 +2472,7 @@ func (x *CheckBackupLocationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckBackupLocationRequest.ProtoReflect.Descriptor instead.
 func (*CheckBackupLocationRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CheckBackupLocationRequest) GetUrl() string {
@@ -2387,7 +2513,7 @@ type CheckBackupLocationResponse struct {
 
 func (x *CheckBackupLocationResponse) Reset() {
 	*x = CheckBackupLocationResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[29]
+	mi := &file_shardd_v1_backup_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2525,7 @@ func (x *CheckBackupLocationResponse) String() string {
 func (*CheckBackupLocationResponse) ProtoMessage() {}
 
 func (x *CheckBackupLocationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[29]
+	mi := &file_shardd_v1_backup_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2538,7 @@ func (x *CheckBackupLocationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckBackupLocationResponse.ProtoReflect.Descriptor instead.
 func (*CheckBackupLocationResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CheckBackupLocationResponse) GetKeyIds() []string {
@@ -2443,7 +2569,7 @@ type BackUpShardRequest struct {
 
 func (x *BackUpShardRequest) Reset() {
 	*x = BackUpShardRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[30]
+	mi := &file_shardd_v1_backup_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2581,7 @@ func (x *BackUpShardRequest) String() string {
 func (*BackUpShardRequest) ProtoMessage() {}
 
 func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[30]
+	mi := &file_shardd_v1_backup_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2594,7 @@ func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
 func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BackUpShardRequest) GetUrl() string {
@@ -2543,7 +2669,7 @@ type TrackWritesRequest struct {
 
 func (x *TrackWritesRequest) Reset() {
 	*x = TrackWritesRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[31]
+	mi := &file_shardd_v1_backup_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2555,7 +2681,7 @@ func (x *TrackWritesRequest) String() string {
 func (*TrackWritesRequest) ProtoMessage() {}
 
 func (x *TrackWritesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[31]
+	mi := &file_shardd_v1_backup_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2568,7 +2694,7 @@ func (x *TrackWritesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackWritesRequest.ProtoReflect.Descriptor instead.
 func (*TrackWritesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TrackWritesRequest) GetTarget() *BackupSpec {
@@ -2607,7 +2733,7 @@ type TrackWritesResponse struct {
 
 func (x *TrackWritesResponse) Reset() {
 	*x = TrackWritesResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[32]
+	mi := &file_shardd_v1_backup_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2619,7 +2745,7 @@ func (x *TrackWritesResponse) String() string {
 func (*TrackWritesResponse) ProtoMessage() {}
 
 func (x *TrackWritesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[32]
+	mi := &file_shardd_v1_backup_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2632,7 +2758,7 @@ func (x *TrackWritesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackWritesResponse.ProtoReflect.Descriptor instead.
 func (*TrackWritesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{33}
 }
 
 type BackUpShardResponse struct {
@@ -2648,7 +2774,7 @@ type BackUpShardResponse struct {
 
 func (x *BackUpShardResponse) Reset() {
 	*x = BackUpShardResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[33]
+	mi := &file_shardd_v1_backup_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2660,7 +2786,7 @@ func (x *BackUpShardResponse) String() string {
 func (*BackUpShardResponse) ProtoMessage() {}
 
 func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[33]
+	mi := &file_shardd_v1_backup_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2673,7 +2799,7 @@ func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
 func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{33}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *BackUpShardResponse) GetReadBytes() uint64 {
@@ -2712,7 +2838,7 @@ type PollArchiveRequest struct {
 
 func (x *PollArchiveRequest) Reset() {
 	*x = PollArchiveRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[34]
+	mi := &file_shardd_v1_backup_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2724,7 +2850,7 @@ func (x *PollArchiveRequest) String() string {
 func (*PollArchiveRequest) ProtoMessage() {}
 
 func (x *PollArchiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[34]
+	mi := &file_shardd_v1_backup_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2737,7 +2863,7 @@ func (x *PollArchiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollArchiveRequest.ProtoReflect.Descriptor instead.
 func (*PollArchiveRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PollArchiveRequest) GetTimeline() uint64 {
@@ -2786,7 +2912,7 @@ type PollArchiveResponse struct {
 
 func (x *PollArchiveResponse) Reset() {
 	*x = PollArchiveResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[35]
+	mi := &file_shardd_v1_backup_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2798,7 +2924,7 @@ func (x *PollArchiveResponse) String() string {
 func (*PollArchiveResponse) ProtoMessage() {}
 
 func (x *PollArchiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[35]
+	mi := &file_shardd_v1_backup_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2811,7 +2937,7 @@ func (x *PollArchiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollArchiveResponse.ProtoReflect.Descriptor instead.
 func (*PollArchiveResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PollArchiveResponse) GetBookmark() uint64 {
@@ -2869,7 +2995,7 @@ type ArchivePiece struct {
 
 func (x *ArchivePiece) Reset() {
 	*x = ArchivePiece{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[36]
+	mi := &file_shardd_v1_backup_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2881,7 +3007,7 @@ func (x *ArchivePiece) String() string {
 func (*ArchivePiece) ProtoMessage() {}
 
 func (x *ArchivePiece) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[36]
+	mi := &file_shardd_v1_backup_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2894,7 +3020,7 @@ func (x *ArchivePiece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArchivePiece.ProtoReflect.Descriptor instead.
 func (*ArchivePiece) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ArchivePiece) GetStart() []byte {
@@ -2948,7 +3074,7 @@ type ShipChangesRequest struct {
 
 func (x *ShipChangesRequest) Reset() {
 	*x = ShipChangesRequest{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[37]
+	mi := &file_shardd_v1_backup_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2960,7 +3086,7 @@ func (x *ShipChangesRequest) String() string {
 func (*ShipChangesRequest) ProtoMessage() {}
 
 func (x *ShipChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[37]
+	mi := &file_shardd_v1_backup_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2973,7 +3099,7 @@ func (x *ShipChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShipChangesRequest.ProtoReflect.Descriptor instead.
 func (*ShipChangesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ShipChangesRequest) GetUrl() string {
@@ -3063,7 +3189,7 @@ type ShipChangesResponse struct {
 
 func (x *ShipChangesResponse) Reset() {
 	*x = ShipChangesResponse{}
-	mi := &file_shardd_v1_backup_proto_msgTypes[38]
+	mi := &file_shardd_v1_backup_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3075,7 +3201,7 @@ func (x *ShipChangesResponse) String() string {
 func (*ShipChangesResponse) ProtoMessage() {}
 
 func (x *ShipChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_backup_proto_msgTypes[38]
+	mi := &file_shardd_v1_backup_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3088,7 +3214,7 @@ func (x *ShipChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShipChangesResponse.ProtoReflect.Descriptor instead.
 func (*ShipChangesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_backup_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ShipChangesResponse) GetDone() bool {
@@ -3200,7 +3326,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"lastGoodMs\x12\x1d\n" +
 	"\n" +
-	"last_error\x18\v \x01(\tR\tlastError\"\xaa\x03\n" +
+	"last_error\x18\v \x01(\tR\tlastError\"\xb5\x04\n" +
 	"\rBackupCatalog\x12(\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x14.shardd.v1.BackupJobR\x04jobs\x127\n" +
 	"\tschedules\x18\x02 \x03(\v2\x19.shardd.v1.BackupScheduleR\tschedules\x12 \n" +
@@ -3211,7 +3337,21 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x0epast_timelines\x18\x06 \x03(\v2\x17.shardd.v1.PastTimelineR\rpastTimelines\x12\x16\n" +
 	"\x06branch\x18\a \x01(\tR\x06branch\x12#\n" +
 	"\rparent_branch\x18\b \x01(\tR\fparentBranch\x122\n" +
-	"\brestores\x18\t \x03(\v2\x16.shardd.v1.ReplayStateR\brestores\"\xa1\x01\n" +
+	"\brestores\x18\t \x03(\v2\x16.shardd.v1.ReplayStateR\brestores\x12/\n" +
+	"\x06stored\x18\n" +
+	" \x03(\v2\x17.shardd.v1.StoredBackupR\x06stored\x12'\n" +
+	"\x10stored_up_to_job\x18\v \x01(\tR\rstoredUpToJob\x12/\n" +
+	"\x06newest\x18\f \x01(\v2\x17.shardd.v1.StoredBackupR\x06newest\"\xda\x01\n" +
+	"\fStoredBackup\x12-\n" +
+	"\x06target\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x06target\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1b\n" +
+	"\tmoment_ms\x18\x03 \x01(\x04R\bmomentMs\x12\x1d\n" +
+	"\n" +
+	"checked_ms\x18\x04 \x01(\x04R\tcheckedMs\x12\x14\n" +
+	"\x05error\x18\x05 \x01(\tR\x05error\x12\x1f\n" +
+	"\vexpected_id\x18\x06 \x01(\tR\n" +
+	"expectedId\x12\x18\n" +
+	"\aproblem\x18\a \x01(\tR\aproblem\"\xa1\x01\n" +
 	"\fPastTimeline\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x14\n" +
@@ -3449,7 +3589,7 @@ func file_shardd_v1_backup_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_backup_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_shardd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_shardd_v1_backup_proto_goTypes = []any{
 	(BackupState)(0),                     // 0: shardd.v1.BackupState
 	(*BackupSpec)(nil),                   // 1: shardd.v1.BackupSpec
@@ -3457,42 +3597,43 @@ var file_shardd_v1_backup_proto_goTypes = []any{
 	(*BackupProgress)(nil),               // 3: shardd.v1.BackupProgress
 	(*BackupSchedule)(nil),               // 4: shardd.v1.BackupSchedule
 	(*BackupCatalog)(nil),                // 5: shardd.v1.BackupCatalog
-	(*PastTimeline)(nil),                 // 6: shardd.v1.PastTimeline
-	(*ArchiveState)(nil),                 // 7: shardd.v1.ArchiveState
-	(*RestorableTimes)(nil),              // 8: shardd.v1.RestorableTimes
-	(*BackupInfo)(nil),                   // 9: shardd.v1.BackupInfo
-	(*CreateBackupRequest)(nil),          // 10: shardd.v1.CreateBackupRequest
-	(*CreateBackupResponse)(nil),         // 11: shardd.v1.CreateBackupResponse
-	(*DeleteBackupRequest)(nil),          // 12: shardd.v1.DeleteBackupRequest
-	(*DeleteBackupResponse)(nil),         // 13: shardd.v1.DeleteBackupResponse
-	(*CancelBackupRequest)(nil),          // 14: shardd.v1.CancelBackupRequest
-	(*CancelBackupResponse)(nil),         // 15: shardd.v1.CancelBackupResponse
-	(*BackupStatusRequest)(nil),          // 16: shardd.v1.BackupStatusRequest
-	(*BackupStatusResponse)(nil),         // 17: shardd.v1.BackupStatusResponse
-	(*ListBackupsRequest)(nil),           // 18: shardd.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),          // 19: shardd.v1.ListBackupsResponse
-	(*VerifyBackupRequest)(nil),          // 20: shardd.v1.VerifyBackupRequest
-	(*VerifyBackupResponse)(nil),         // 21: shardd.v1.VerifyBackupResponse
-	(*VerifiedRounds)(nil),               // 22: shardd.v1.VerifiedRounds
-	(*SetBackupScheduleRequest)(nil),     // 23: shardd.v1.SetBackupScheduleRequest
-	(*SetBackupScheduleResponse)(nil),    // 24: shardd.v1.SetBackupScheduleResponse
-	(*RemoveBackupScheduleRequest)(nil),  // 25: shardd.v1.RemoveBackupScheduleRequest
-	(*RemoveBackupScheduleResponse)(nil), // 26: shardd.v1.RemoveBackupScheduleResponse
-	(*WakeBackupsRequest)(nil),           // 27: shardd.v1.WakeBackupsRequest
-	(*WakeBackupsResponse)(nil),          // 28: shardd.v1.WakeBackupsResponse
-	(*CheckBackupLocationRequest)(nil),   // 29: shardd.v1.CheckBackupLocationRequest
-	(*CheckBackupLocationResponse)(nil),  // 30: shardd.v1.CheckBackupLocationResponse
-	(*BackUpShardRequest)(nil),           // 31: shardd.v1.BackUpShardRequest
-	(*TrackWritesRequest)(nil),           // 32: shardd.v1.TrackWritesRequest
-	(*TrackWritesResponse)(nil),          // 33: shardd.v1.TrackWritesResponse
-	(*BackUpShardResponse)(nil),          // 34: shardd.v1.BackUpShardResponse
-	(*PollArchiveRequest)(nil),           // 35: shardd.v1.PollArchiveRequest
-	(*PollArchiveResponse)(nil),          // 36: shardd.v1.PollArchiveResponse
-	(*ArchivePiece)(nil),                 // 37: shardd.v1.ArchivePiece
-	(*ShipChangesRequest)(nil),           // 38: shardd.v1.ShipChangesRequest
-	(*ShipChangesResponse)(nil),          // 39: shardd.v1.ShipChangesResponse
-	(*ReplayState)(nil),                  // 40: shardd.v1.ReplayState
-	(*ViewShard)(nil),                    // 41: shardd.v1.ViewShard
+	(*StoredBackup)(nil),                 // 6: shardd.v1.StoredBackup
+	(*PastTimeline)(nil),                 // 7: shardd.v1.PastTimeline
+	(*ArchiveState)(nil),                 // 8: shardd.v1.ArchiveState
+	(*RestorableTimes)(nil),              // 9: shardd.v1.RestorableTimes
+	(*BackupInfo)(nil),                   // 10: shardd.v1.BackupInfo
+	(*CreateBackupRequest)(nil),          // 11: shardd.v1.CreateBackupRequest
+	(*CreateBackupResponse)(nil),         // 12: shardd.v1.CreateBackupResponse
+	(*DeleteBackupRequest)(nil),          // 13: shardd.v1.DeleteBackupRequest
+	(*DeleteBackupResponse)(nil),         // 14: shardd.v1.DeleteBackupResponse
+	(*CancelBackupRequest)(nil),          // 15: shardd.v1.CancelBackupRequest
+	(*CancelBackupResponse)(nil),         // 16: shardd.v1.CancelBackupResponse
+	(*BackupStatusRequest)(nil),          // 17: shardd.v1.BackupStatusRequest
+	(*BackupStatusResponse)(nil),         // 18: shardd.v1.BackupStatusResponse
+	(*ListBackupsRequest)(nil),           // 19: shardd.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),          // 20: shardd.v1.ListBackupsResponse
+	(*VerifyBackupRequest)(nil),          // 21: shardd.v1.VerifyBackupRequest
+	(*VerifyBackupResponse)(nil),         // 22: shardd.v1.VerifyBackupResponse
+	(*VerifiedRounds)(nil),               // 23: shardd.v1.VerifiedRounds
+	(*SetBackupScheduleRequest)(nil),     // 24: shardd.v1.SetBackupScheduleRequest
+	(*SetBackupScheduleResponse)(nil),    // 25: shardd.v1.SetBackupScheduleResponse
+	(*RemoveBackupScheduleRequest)(nil),  // 26: shardd.v1.RemoveBackupScheduleRequest
+	(*RemoveBackupScheduleResponse)(nil), // 27: shardd.v1.RemoveBackupScheduleResponse
+	(*WakeBackupsRequest)(nil),           // 28: shardd.v1.WakeBackupsRequest
+	(*WakeBackupsResponse)(nil),          // 29: shardd.v1.WakeBackupsResponse
+	(*CheckBackupLocationRequest)(nil),   // 30: shardd.v1.CheckBackupLocationRequest
+	(*CheckBackupLocationResponse)(nil),  // 31: shardd.v1.CheckBackupLocationResponse
+	(*BackUpShardRequest)(nil),           // 32: shardd.v1.BackUpShardRequest
+	(*TrackWritesRequest)(nil),           // 33: shardd.v1.TrackWritesRequest
+	(*TrackWritesResponse)(nil),          // 34: shardd.v1.TrackWritesResponse
+	(*BackUpShardResponse)(nil),          // 35: shardd.v1.BackUpShardResponse
+	(*PollArchiveRequest)(nil),           // 36: shardd.v1.PollArchiveRequest
+	(*PollArchiveResponse)(nil),          // 37: shardd.v1.PollArchiveResponse
+	(*ArchivePiece)(nil),                 // 38: shardd.v1.ArchivePiece
+	(*ShipChangesRequest)(nil),           // 39: shardd.v1.ShipChangesRequest
+	(*ShipChangesResponse)(nil),          // 40: shardd.v1.ShipChangesResponse
+	(*ReplayState)(nil),                  // 41: shardd.v1.ReplayState
+	(*ViewShard)(nil),                    // 42: shardd.v1.ViewShard
 }
 var file_shardd_v1_backup_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.BackupJob.spec:type_name -> shardd.v1.BackupSpec
@@ -3501,62 +3642,65 @@ var file_shardd_v1_backup_proto_depIdxs = []int32{
 	1,  // 3: shardd.v1.BackupSchedule.spec:type_name -> shardd.v1.BackupSpec
 	2,  // 4: shardd.v1.BackupCatalog.jobs:type_name -> shardd.v1.BackupJob
 	4,  // 5: shardd.v1.BackupCatalog.schedules:type_name -> shardd.v1.BackupSchedule
-	7,  // 6: shardd.v1.BackupCatalog.archive:type_name -> shardd.v1.ArchiveState
-	40, // 7: shardd.v1.BackupCatalog.standby:type_name -> shardd.v1.ReplayState
-	6,  // 8: shardd.v1.BackupCatalog.past_timelines:type_name -> shardd.v1.PastTimeline
-	40, // 9: shardd.v1.BackupCatalog.restores:type_name -> shardd.v1.ReplayState
-	1,  // 10: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
-	8,  // 11: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
-	1,  // 12: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
-	2,  // 13: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 14: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
-	2,  // 15: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
-	5,  // 16: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
-	9,  // 17: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
-	22, // 18: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
-	9,  // 19: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
-	22, // 20: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
-	4,  // 21: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 22: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	4,  // 23: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
-	1,  // 24: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
-	30, // 25: shardd.v1.PollArchiveResponse.keys:type_name -> shardd.v1.CheckBackupLocationResponse
-	37, // 26: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
-	41, // 27: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
-	37, // 28: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
-	10, // 29: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
-	12, // 30: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
-	14, // 31: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
-	16, // 32: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
-	18, // 33: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
-	20, // 34: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
-	23, // 35: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
-	25, // 36: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
-	27, // 37: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
-	29, // 38: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
-	31, // 39: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
-	32, // 40: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
-	35, // 41: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
-	38, // 42: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
-	11, // 43: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
-	13, // 44: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
-	15, // 45: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
-	17, // 46: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
-	19, // 47: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
-	21, // 48: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
-	24, // 49: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
-	26, // 50: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
-	28, // 51: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
-	30, // 52: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
-	34, // 53: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
-	33, // 54: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
-	36, // 55: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
-	39, // 56: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
-	43, // [43:57] is the sub-list for method output_type
-	29, // [29:43] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	8,  // 6: shardd.v1.BackupCatalog.archive:type_name -> shardd.v1.ArchiveState
+	41, // 7: shardd.v1.BackupCatalog.standby:type_name -> shardd.v1.ReplayState
+	7,  // 8: shardd.v1.BackupCatalog.past_timelines:type_name -> shardd.v1.PastTimeline
+	41, // 9: shardd.v1.BackupCatalog.restores:type_name -> shardd.v1.ReplayState
+	6,  // 10: shardd.v1.BackupCatalog.stored:type_name -> shardd.v1.StoredBackup
+	6,  // 11: shardd.v1.BackupCatalog.newest:type_name -> shardd.v1.StoredBackup
+	1,  // 12: shardd.v1.StoredBackup.target:type_name -> shardd.v1.BackupSpec
+	1,  // 13: shardd.v1.ArchiveState.target:type_name -> shardd.v1.BackupSpec
+	9,  // 14: shardd.v1.BackupInfo.restorable:type_name -> shardd.v1.RestorableTimes
+	1,  // 15: shardd.v1.CreateBackupRequest.spec:type_name -> shardd.v1.BackupSpec
+	2,  // 16: shardd.v1.CreateBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 17: shardd.v1.DeleteBackupResponse.job:type_name -> shardd.v1.BackupJob
+	2,  // 18: shardd.v1.CancelBackupResponse.job:type_name -> shardd.v1.BackupJob
+	5,  // 19: shardd.v1.BackupStatusResponse.catalog:type_name -> shardd.v1.BackupCatalog
+	10, // 20: shardd.v1.ListBackupsResponse.backups:type_name -> shardd.v1.BackupInfo
+	23, // 21: shardd.v1.VerifyBackupRequest.archive:type_name -> shardd.v1.VerifiedRounds
+	10, // 22: shardd.v1.VerifyBackupResponse.backup:type_name -> shardd.v1.BackupInfo
+	23, // 23: shardd.v1.VerifyBackupResponse.archive:type_name -> shardd.v1.VerifiedRounds
+	4,  // 24: shardd.v1.SetBackupScheduleRequest.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 25: shardd.v1.SetBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	4,  // 26: shardd.v1.RemoveBackupScheduleResponse.schedule:type_name -> shardd.v1.BackupSchedule
+	1,  // 27: shardd.v1.TrackWritesRequest.target:type_name -> shardd.v1.BackupSpec
+	31, // 28: shardd.v1.PollArchiveResponse.keys:type_name -> shardd.v1.CheckBackupLocationResponse
+	38, // 29: shardd.v1.ShipChangesRequest.pieces:type_name -> shardd.v1.ArchivePiece
+	42, // 30: shardd.v1.ShipChangesRequest.overlay:type_name -> shardd.v1.ViewShard
+	38, // 31: shardd.v1.ShipChangesResponse.pieces:type_name -> shardd.v1.ArchivePiece
+	11, // 32: shardd.v1.BackupService.CreateBackup:input_type -> shardd.v1.CreateBackupRequest
+	13, // 33: shardd.v1.BackupService.DeleteBackup:input_type -> shardd.v1.DeleteBackupRequest
+	15, // 34: shardd.v1.BackupService.CancelBackup:input_type -> shardd.v1.CancelBackupRequest
+	17, // 35: shardd.v1.BackupService.BackupStatus:input_type -> shardd.v1.BackupStatusRequest
+	19, // 36: shardd.v1.BackupService.ListBackups:input_type -> shardd.v1.ListBackupsRequest
+	21, // 37: shardd.v1.BackupService.VerifyBackup:input_type -> shardd.v1.VerifyBackupRequest
+	24, // 38: shardd.v1.BackupService.SetBackupSchedule:input_type -> shardd.v1.SetBackupScheduleRequest
+	26, // 39: shardd.v1.BackupService.RemoveBackupSchedule:input_type -> shardd.v1.RemoveBackupScheduleRequest
+	28, // 40: shardd.v1.BackupPeerService.WakeBackups:input_type -> shardd.v1.WakeBackupsRequest
+	30, // 41: shardd.v1.BackupPeerService.CheckBackupLocation:input_type -> shardd.v1.CheckBackupLocationRequest
+	32, // 42: shardd.v1.BackupPeerService.BackUpShard:input_type -> shardd.v1.BackUpShardRequest
+	33, // 43: shardd.v1.BackupPeerService.TrackWrites:input_type -> shardd.v1.TrackWritesRequest
+	36, // 44: shardd.v1.BackupPeerService.PollArchive:input_type -> shardd.v1.PollArchiveRequest
+	39, // 45: shardd.v1.BackupPeerService.ShipChanges:input_type -> shardd.v1.ShipChangesRequest
+	12, // 46: shardd.v1.BackupService.CreateBackup:output_type -> shardd.v1.CreateBackupResponse
+	14, // 47: shardd.v1.BackupService.DeleteBackup:output_type -> shardd.v1.DeleteBackupResponse
+	16, // 48: shardd.v1.BackupService.CancelBackup:output_type -> shardd.v1.CancelBackupResponse
+	18, // 49: shardd.v1.BackupService.BackupStatus:output_type -> shardd.v1.BackupStatusResponse
+	20, // 50: shardd.v1.BackupService.ListBackups:output_type -> shardd.v1.ListBackupsResponse
+	22, // 51: shardd.v1.BackupService.VerifyBackup:output_type -> shardd.v1.VerifyBackupResponse
+	25, // 52: shardd.v1.BackupService.SetBackupSchedule:output_type -> shardd.v1.SetBackupScheduleResponse
+	27, // 53: shardd.v1.BackupService.RemoveBackupSchedule:output_type -> shardd.v1.RemoveBackupScheduleResponse
+	29, // 54: shardd.v1.BackupPeerService.WakeBackups:output_type -> shardd.v1.WakeBackupsResponse
+	31, // 55: shardd.v1.BackupPeerService.CheckBackupLocation:output_type -> shardd.v1.CheckBackupLocationResponse
+	35, // 56: shardd.v1.BackupPeerService.BackUpShard:output_type -> shardd.v1.BackUpShardResponse
+	34, // 57: shardd.v1.BackupPeerService.TrackWrites:output_type -> shardd.v1.TrackWritesResponse
+	37, // 58: shardd.v1.BackupPeerService.PollArchive:output_type -> shardd.v1.PollArchiveResponse
+	40, // 59: shardd.v1.BackupPeerService.ShipChanges:output_type -> shardd.v1.ShipChangesResponse
+	46, // [46:60] is the sub-list for method output_type
+	32, // [32:46] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_backup_proto_init() }
@@ -3572,7 +3716,7 @@ func file_shardd_v1_backup_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_backup_proto_rawDesc), len(file_shardd_v1_backup_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -38,7 +38,7 @@ const (
 type BackupServiceClient interface {
 	// CreateBackup queues a job. The cluster runs its backup jobs one after the other.
 	CreateBackup(ctx context.Context, in *CreateBackupRequest, opts ...grpc.CallOption) (*CreateBackupResponse, error)
-	// DeleteBackup queues a job that removes a backup, but for the files that others need.
+	// DeleteBackup queues a job that removes a backup, but for the files that others need. It also accepts the loss of a missing one.
 	DeleteBackup(ctx context.Context, in *DeleteBackupRequest, opts ...grpc.CallOption) (*DeleteBackupResponse, error)
 	// CancelBackup ends a job and removes what it has written.
 	CancelBackup(ctx context.Context, in *CancelBackupRequest, opts ...grpc.CallOption) (*CancelBackupResponse, error)
@@ -151,7 +151,7 @@ func (c *backupServiceClient) RemoveBackupSchedule(ctx context.Context, in *Remo
 type BackupServiceServer interface {
 	// CreateBackup queues a job. The cluster runs its backup jobs one after the other.
 	CreateBackup(context.Context, *CreateBackupRequest) (*CreateBackupResponse, error)
-	// DeleteBackup queues a job that removes a backup, but for the files that others need.
+	// DeleteBackup queues a job that removes a backup, but for the files that others need. It also accepts the loss of a missing one.
 	DeleteBackup(context.Context, *DeleteBackupRequest) (*DeleteBackupResponse, error)
 	// CancelBackup ends a job and removes what it has written.
 	CancelBackup(context.Context, *CancelBackupRequest) (*CancelBackupResponse, error)

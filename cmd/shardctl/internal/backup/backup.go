@@ -353,7 +353,8 @@ func newBackupStatus(o *env.Conn) *cobra.Command {
 		Long: `Show running, queued and recently finished backup jobs, oldest first. To see the stored backups, run "shardctl backup list URL".
 
 If the cluster has a continuous schedule or is a standby, the command first shows the age of its newest restore point.
-It also shows unfinished restores. In JSON these are jobs of the kinds archive, standby and restore.`,
+It also shows unfinished restores. In JSON these are jobs of the kinds archive, standby and restore. The text also names the
+newest backup of all keys that the cluster has found in the storage, and any last backup that is missing there.`,
 		Example: `  shardctl backup status`,
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
@@ -362,6 +363,7 @@ It also shows unfinished restores. In JSON these are jobs of the kinds archive, 
 			}
 			jobs, continuous := render.ListOf(catalog.GetJobs(), toBackupJobJSON), continuousJobs(catalog, time.Now())
 			lines := append(render.ListOf(continuous, describeContinuous), render.ListOf(catalog.GetRestores(), describeRestore)...)
+			lines = append(lines, describeStored(catalog, time.Now())...)
 			continuous = append(continuous, render.ListOf(catalog.GetRestores(), toRestoreJobJSON)...)
 			if len(lines) > 0 && !c.asJSON {
 				text := strings.Join(lines, "\n")
@@ -444,7 +446,7 @@ func newBackupDelete(o *env.Conn) *cobra.Command {
 		Short: "Delete a backup, except for files that other backups need",
 		Long: `Delete a backup, except for files that other backups need. You may delete any backup, even one that incremental
 backups are based on. An archive loses the restore points that depend on this backup. If a backup is running, the
-deletion waits for it.`,
+deletion waits for it. Deleting a backup that "shardctl health" reports as missing accepts its loss.`,
 		Example: `  shardctl backup delete s3://backups/prod 20300101-023000.000`,
 		Args:    cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {

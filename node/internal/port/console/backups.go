@@ -16,10 +16,12 @@ import (
 type backupsView struct {
 	// NowMS is the time on this node, so that the ages do not depend on the browser's clock.
 	NowMS int64 `json:"now_unix_ms"`
-	// LastGoodMS is the time of the data in the newest backup of all keys that the latest jobs show to exist.
+	// LastGoodMS is the time of the data in the newest backup of all keys that the meta leader has found in the storage.
 	LastGoodMS uint64         `json:"last_good_unix_ms"`
 	Schedules  []scheduleRow  `json:"schedules"`
-	Jobs       []backupRow    `json:"jobs"` // newest first
+	Jobs       []backupRow    `json:"jobs"`             // newest first
+	Newest     *storedRow     `json:"newest,omitempty"` // that backup
+	Stored     []storedRow    `json:"stored"`
 	Archive    *continuousRow `json:"archive,omitempty"`
 	Standby    *continuousRow `json:"standby,omitempty"`
 }
@@ -41,6 +43,24 @@ type backupTarget struct {
 
 func targetOf(s *pb.BackupSpec) backupTarget {
 	return backupTarget{s.GetUrl(), keyText(base.UserKey(s.GetStartKey())), keyText(base.UserKey(s.GetEndKey()))}
+}
+
+// storedRow is what the storage had of a target when it was last checked.
+type storedRow struct {
+	backupTarget
+	ID        string `json:"id"`
+	Missing   string `json:"missing"` // the id of a later backup that should be there
+	CheckedMS uint64 `json:"checked_unix_ms"`
+	Problem   string `json:"problem"`
+	Error     string `json:"error"`
+}
+
+func storedRowOf(b *pb.StoredBackup) storedRow {
+	row := storedRow{backupTarget: targetOf(b.Target), ID: b.Id, CheckedMS: b.CheckedMs, Problem: b.Problem, Error: redact.Secrets(b.Error)}
+	if b.ExpectedId > b.Id {
+		row.Missing = b.ExpectedId
+	}
+	return row
 }
 
 type scheduleRow struct {
@@ -74,7 +94,8 @@ type backupRow struct {
 	WrittenBytes uint64 `json:"written_bytes"`
 }
 
-// backups reads only the meta shard, never the storage. Errors may quote a request to the storage, so their URLs are cut.
+// backups reads only the meta shard, which has the results of the checks of the storage.
+// Errors may quote a request to the storage, so their URLs are cut.
 func (r reader) backups(ctx context.Context) (any, int, error) {
 	var catalog *pb.BackupCatalog
 	if r.Backups != nil {
@@ -84,7 +105,13 @@ func (r reader) backups(ctx context.Context) (any, int, error) {
 		}
 		catalog = resp.Catalog
 	}
-	view := backupsView{NowMS: time.Now().UnixMilli(), Schedules: []scheduleRow{}, Jobs: []backupRow{}}
+	view := backupsView{NowMS: time.Now().UnixMilli(), Schedules: []scheduleRow{}, Jobs: []backupRow{}, Stored: []storedRow{}}
+	if b := catalog.GetNewest(); b != nil {
+		view.LastGoodMS, view.Newest = b.MomentMs, new(storedRowOf(b))
+	}
+	for _, b := range catalog.GetStored() {
+		view.Stored = append(view.Stored, storedRowOf(b))
+	}
 	if a := catalog.GetArchive(); a != nil {
 		view.Archive = &continuousRow{a.Target.GetUrl(), "running", a.MomentMs, redact.Secrets(cmp.Or(a.Error, strings.Join(a.Warnings, "; ")))}
 		if a.Base == "" {
@@ -100,24 +127,15 @@ func (r reader) backups(ctx context.Context) (any, int, error) {
 			NextMS: s.NextMs, LastGoodMS: s.LastGoodMs, Error: redact.Secrets(s.LastError),
 		})
 	}
-	deleted := map[string]bool{}    // by id alone, because a location has several spellings
-	superseded := map[string]bool{} // the schedules with a later backup, after which they may have pruned earlier ones
+	deleted := map[string]bool{} // by id alone, because a location has several spellings
 	for _, j := range slices.Backward(catalog.GetJobs()) {
 		p := j.Progress
-		isDone, isDeleted := j.State == pb.BackupState_BACKUP_STATE_DONE, deleted[j.Id]
-		switch {
-		case j.Deletes != "" && (isDone || j.State == pb.BackupState_BACKUP_STATE_FINISHING):
+		if j.Deletes != "" && (j.State == pb.BackupState_BACKUP_STATE_DONE || j.State == pb.BackupState_BACKUP_STATE_FINISHING) {
 			deleted[j.Deletes] = true
-		case isDone:
-			hasAllKeys := len(j.Spec.GetStartKey())+len(j.Spec.GetEndKey()) == 0
-			if hasAllKeys && !isDeleted && !superseded[j.Schedule] {
-				view.LastGoodMS = max(view.LastGoodMS, p.GetMomentMs())
-			}
-			superseded[j.Schedule] = j.Schedule != ""
 		}
 		view.Jobs = append(view.Jobs, backupRow{
 			ID: j.Id, backupTarget: targetOf(j.Spec), Schedule: j.Schedule, Deletes: j.Deletes, Base: p.GetBase(),
-			Deleted: isDeleted, MomentMS: p.GetMomentMs(),
+			Deleted: deleted[j.Id], MomentMS: p.GetMomentMs(),
 			State: strings.ToLower(strings.TrimPrefix(j.State.String(), "BACKUP_STATE_")), Error: redact.Secrets(j.Error),
 			StartedMS: j.StartedMs, EndedMS: j.EndedMs, Shards: p.GetShards(), ShardsDone: p.GetShardsDone(),
 			Rows: p.GetRows(), Bytes: p.GetBytes(), WrittenBytes: p.GetWrittenBytes(),

@@ -3,7 +3,6 @@ package console
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"net/http"
 	"slices"
 	"strings"
@@ -108,35 +107,25 @@ func TestBackupsAreShownWithoutSecrets(t *testing.T) {
 		text := string(canned{responses: []proto.Message{&pb.BackupStatusResponse{Catalog: &pb.BackupCatalog{
 			Jobs:      []*pb.BackupJob{{Id: "b1", Spec: spec, Token: "secret", State: pb.BackupState_BACKUP_STATE_FAILED, Error: failure}},
 			Schedules: []*pb.BackupSchedule{{Name: "nightly", Spec: spec, LastError: failure}},
+			Stored:    []*pb.StoredBackup{{Target: spec, Error: failure}},
 		}}}}.view(t, "backups"))
-		if strings.Contains(text, "secret") || strings.Count(text, "refused") != 2 || !strings.Contains(text, `"state":"failed"`) ||
+		if strings.Contains(text, "secret") || strings.Count(text, "refused") != 3 || !strings.Contains(text, `"state":"failed"`) ||
 			!strings.Contains(text, `"url":"s3://bucket/prod","start":"\"a b\"","end":""`) {
 			t.Error(text)
 		}
 	})
 }
 
-func TestTheLastGoodBackupHasAllKeysAndStillExists(t *testing.T) {
-	const done, failed = pb.BackupState_BACKUP_STATE_DONE, pb.BackupState_BACKUP_STATE_FAILED
-	backup := func(moment uint64, schedule, start string) *pb.BackupJob {
-		return &pb.BackupJob{Id: fmt.Sprint(moment), State: done, Schedule: schedule, Spec: &pb.BackupSpec{StartKey: []byte(start)},
-			Progress: &pb.BackupProgress{MomentMs: moment}}
-	}
-	deletion := func(state pb.BackupState) *pb.BackupJob { return &pb.BackupJob{Deletes: "2", State: state} }
-	for name, c := range map[string]struct {
-		jobs []*pb.BackupJob
-		want int
-	}{
-		"newest":          {[]*pb.BackupJob{backup(1, "", ""), backup(2, "", "")}, 2},
-		"partial":         {[]*pb.BackupJob{backup(1, "", ""), backup(2, "", "a")}, 1},
-		"deleted":         {[]*pb.BackupJob{backup(1, "", ""), backup(2, "", ""), deletion(done)}, 1},
-		"failed deletion": {[]*pb.BackupJob{backup(2, "", ""), deletion(failed)}, 2},
-		"perhaps pruned":  {[]*pb.BackupJob{backup(1, "nightly", ""), backup(2, "nightly", ""), deletion(done)}, 0},
+func TestTheLastGoodBackupIsTheOneInTheStorage(t *testing.T) {
+	job := &pb.BackupJob{Id: "2", State: pb.BackupState_BACKUP_STATE_DONE, Progress: &pb.BackupProgress{MomentMs: 2}}
+	older := &pb.StoredBackup{Id: "1", MomentMs: 1, ExpectedId: "2", CheckedMs: 3}
+	for want, catalog := range map[string]*pb.BackupCatalog{
+		`"last_good_unix_ms":0,`:                     {Jobs: []*pb.BackupJob{job}, LastGoodMs: 2},
+		`"last_good_unix_ms":1,`:                     {Newest: older},
+		`"id":"1","missing":"2","checked_unix_ms":3`: {Jobs: []*pb.BackupJob{job}, Stored: []*pb.StoredBackup{older}},
 	} {
-		catalog := &pb.BackupCatalog{Jobs: c.jobs, LastGoodMs: 2}
-		text := string(canned{responses: []proto.Message{&pb.BackupStatusResponse{Catalog: catalog}}}.view(t, "backups"))
-		if !strings.Contains(text, fmt.Sprintf(`"last_good_unix_ms":%d,`, c.want)) {
-			t.Errorf("%s: want the backup %d in %s", name, c.want, text)
+		if text := string(canned{responses: []proto.Message{&pb.BackupStatusResponse{Catalog: catalog}}}.view(t, "backups")); !strings.Contains(text, want) {
+			t.Errorf("want %s in %s", want, text)
 		}
 	}
 }

@@ -32,33 +32,54 @@ function standbyCard(s, ago) {
 
 const hasAllKeys = t => !t.start && !t.end;
 
-// summary names only a backup from which all keys can be restored. The console knows the latest jobs, but not the storage.
-function summary({jobs, schedules, standby, last_good_unix_ms: good}, ago) {
+const sameTarget = (a, b) => a.url === b.url && a.start === b.start && a.end === b.end;
+const checked = (b, ago) => b.checked_unix_ms ? ago(b.checked_unix_ms) + ' ago' : 'not yet';
+const problem = b => h('div.problem', h('p.bad', h('code', b.url), ': ', linked(b.problem), '.'), b.error && h('p.dim', b.error));
+
+function headline({newest, stored, last_good_unix_ms: good}, ago) {
+  if (newest) return newest.error ? 'The newest backup of all keys cannot be checked' : `The newest backup of all keys is ${ago(good)} old`;
+  const locations = stored.filter(hasAllKeys);
+  if (locations.some(b => !b.checked_unix_ms)) return 'The storage has not been checked yet';
+  return locations.length ? 'The storage has no backup of all keys' : 'This cluster knows of no backup of all keys';
+}
+
+// summary names only a backup from which all keys can be restored, and which the meta leader has found in the storage.
+function summary(view, ago) {
+  const {jobs, schedules, standby, newest, stored, last_good_unix_ms: good} = view;
   if (!jobs.length && !schedules.length && standby && standby.state !== 'promoted') return null;
   if (!jobs.length && !schedules.length) return card('This cluster has taken no backups', advice());
   const later = jobs.filter(j => j.state === 'done' && !j.deletes && j.moment_unix_ms > good);
   const deleted = later.find(j => j.deleted && hasAllKeys(j)), partial = later.find(j => !j.deleted && !hasAllKeys(j));
-  return card(good ? `The newest backup of all keys is ${ago(good)} old` : 'The latest jobs show no backup of all keys',
-    h('p.dim', good ? `It has the data as of ${clock(good)}.` : linked('`shardctl backup list URL` shows whether a location has an earlier one.')),
+  return card(headline(view, ago),
+    h('p.dim', newest ? [h('code', newest.id), ' at ', h('code', newest.url), ` has the data as of ${clock(good)}. It was last seen in the storage ${checked(newest, ago)}. `,
+      linked('`shardctl backup verify` also reads its files.')] : linked('`shardctl backup list URL` shows what any location has.')),
+    stored.filter(b => b.problem).map(problem),
     deleted && h('p.warn', 'The backup ', h('code', deleted.id), ' was deleted.'),
-    partial && h('p.dim', 'The backup ', h('code', partial.id), ` is ${ago(partial.moment_unix_ms)} old, but has only the keys `, range(partial), '.'),
+    partial && h('p.dim', 'The job ', h('code', partial.id), ` of ${ago(partial.moment_unix_ms)} ago has backed up only the keys `, range(partial), '.'),
     !schedules.some(hasAllKeys) && [h('p.warn', 'No schedule takes backups of all keys.'), advice()[1]]);
 }
 
-function scheduleRow(s, jobs, ago, now) {
-  const isDeleted = jobs.some(j => j.deleted && j.schedule === s.name && j.moment_unix_ms === s.last_good_unix_ms);
+function scheduleBadge(s, stored) {
+  if (s.last_error) return badge('bad', 'error');
+  if (stored?.missing) return badge('bad', 'backup missing');
+  if (!stored) return badge('dim', s.last_good_unix_ms ? 'unchecked' : 'waiting');
+  if (stored.error || !stored.checked_unix_ms) return badge('warn', 'unchecked');
+  return stored.id ? badge('good', 'ok') : badge('warn', 'no backup');
+}
+
+function scheduleRow(s, stored, ago, now) {
   return [
-    nowrap(s.name),
-    s.last_error ? badge('bad', 'error') : isDeleted ? badge('warn', 'last backup deleted') : s.last_good_unix_ms ? badge('good', 'ok') : badge('dim', 'waiting'),
+    nowrap(s.name), scheduleBadge(s, stored),
     nowrap(h('code', s.cron), s.incremental && h('span.dim', ' incremental')),
     nowrap([s.keep && 'newest ' + s.keep, s.keep_ms && duration(s.keep_ms)].filter(Boolean).join(', ') || 'all'),
-    nowrap(s.last_good_unix_ms ? ago(s.last_good_unix_ms) + ' ago' : 'never'),
+    nowrap(s.last_good_unix_ms ? ago(s.last_good_unix_ms) + ' ago' : 'none'), nowrap(stored ? checked(stored, ago) : '–'),
     nowrap(s.next_unix_ms > now ? 'in ' + duration(s.next_unix_ms - now) : 'due'), target(s),
   ];
 }
 
-const jobRow = (j, ago, now) => [
-  nowrap(h('code', j.deletes || j.id)), j.deleted ? badge('dim', 'deleted') : badge(tones[j.state] ?? 'dim', j.state),
+const jobRow = (j, stored, ago, now) => [
+  nowrap(h('code', j.deletes || j.id)),
+  j.deleted ? badge('dim', 'deleted') : stored.some(b => b.missing === j.id) ? badge('bad', 'missing') : badge(tones[j.state] ?? 'dim', j.state),
   j.deletes ? 'deletion' : j.base ? 'incremental' : j.state !== 'done' ? '–' : hasAllKeys(j) ? 'full' : 'key range', nowrap(j.schedule || '–'),
   nowrap(j.started_unix_ms ? ago(j.started_unix_ms) + ' ago' : '–'),
   nowrap(j.started_unix_ms ? duration((j.ended_unix_ms || now) - j.started_unix_ms) : '–'),
@@ -76,12 +97,13 @@ export function backupsPage() {
       view.archive && archiveCard(view.archive, ago),
       summary(view, ago),
       view.schedules.length > 0 && card('Schedules',
-        table(['Name', 'State', 'When (UTC)', 'Keeps', 'Last success', 'Next', 'Location'], view.schedules.map(s => scheduleRow(s, view.jobs, ago, now))),
+        table(['Name', 'State', 'When (UTC)', 'Keeps', 'Last backup', 'Checked', 'Next', 'Location'],
+          view.schedules.map(s => scheduleRow(s, view.stored.find(b => sameTarget(b, s)), ago, now))),
         view.schedules.map(s => failure(s.name, s.last_error))),
-      view.jobs.length > 0 && card('Recent backups',
-        table(['Backup', 'State', 'Kind', 'Schedule', 'Started', 'Took', 'Size', 'Location'], view.jobs.map(j => jobRow(j, ago, now))),
+      view.jobs.length > 0 && card('Recent jobs',
+        table(['Backup', 'State', 'Kind', 'Schedule', 'Started', 'Took', 'Size', 'Location'], view.jobs.map(j => jobRow(j, view.stored, ago, now))),
         view.jobs.map(j => failure(j.deletes || j.id, j.error)),
-        h('p.dim.small', linked('These are the latest jobs. `shardctl backup list URL` shows which backups a location still has.'))),
+        h('p.dim.small', linked('A job that is done says nothing about the storage. `shardctl backup list URL` shows which backups a location still has.'))),
     ];
   });
 }
