@@ -286,7 +286,7 @@ func (m *member) wireDriver() {
 		},
 	})
 	m.driver = control.NewDriver(control.DriverConfig{
-		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.receiver, Jobs: m.jobs, Shards: m.shards,
+		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.receiver, Jobs: m.jobs, Shards: m.shards, Gate: m.gate,
 		Interval: s.PlanInterval, Wake: m.planNow, SyncTime: m.fitness.SyncTime, Clock: m.clock, Logger: m.log, Registerer: n.reg,
 		Bootstrap: func() (*placement.Bootstrap, error) { return membership.PendingBootstrap(n.eng) },
 		EachRound: func(ctx context.Context, term uint64, stillLeads func() bool) {

@@ -15,6 +15,7 @@
 //	'B'             backup jobs and schedules (backup/backups)
 //	'E'             event log of the cluster (node/internal/call/eventlog)
 //	'G'             present if the built-in rule spreads by region, which is decided when the cluster is created
+//	'H' slot        a column of the heat map (placement/plan)
 //	'a'             access document
 //	'b'             settings of the placement driver
 //	'c'             cluster record

@@ -225,6 +225,7 @@ const (
 	tagEnded       = 'z'
 	tagBalance     = 'b'
 	tagBackups     = 'B'
+	tagHeat        = 'H'
 	tagHistory     = 'e'
 	tagDriver      = 'g'
 	tagCommission  = 'o'

@@ -50,6 +50,7 @@ const (
 	V8 Version = 8
 	// V9 means that a backup may keep its shards in pages, and the files of a shard in a list and a folder of their own.
 	// Nodes serve counts and estimates.
+	// The meta shard keeps the heat map.
 	V9 Version = 9
 
 	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous

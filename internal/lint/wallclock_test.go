@@ -36,6 +36,7 @@ var wallClockReaders = map[string]string{
 	"node/internal/port/authz/keyspace.go":              forDeadline,
 	"node/internal/port/authz/stream.go":                forDeadline,
 	"node/internal/cluster/control/driver.go":           viaAges,
+	"node/internal/cluster/control/driver_heat.go":      forPeople,
 	"node/internal/cluster/control/driver_operators.go": forPeople,
 	"node/internal/cluster/control/driver_status.go":    forPeople,
 	"node/internal/cluster/control/pod_certificates.go": forIssue,

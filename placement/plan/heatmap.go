@@ -69,11 +69,17 @@ type hotColumn struct {
 	begin, end time.Duration
 	bounds     []string
 	loads      []hotLoad
+
+	// These are set once the column is in a layer.
+	layer  int
+	number uint64 // counts the columns of the layer
+	saved  bool
 }
 
 type hotRing struct {
 	columns []*hotColumn  // oldest first
 	rolled  time.Duration // up to where columns went into the next layer
+	added   uint64        // the number of the next column
 }
 
 // Observe records the loads of a view if the next column is due. It then walks over all shards.
@@ -116,22 +122,30 @@ func (h *HotHistory) Observe(v *ClusterView, now time.Duration) {
 func (h *HotHistory) add(layer int, c *hotColumn) {
 	c = c.fit(h.share())
 	r := &h.layers[layer]
+	hasNext := layer+1 < len(hotLayers)
 	if len(r.columns) == 0 {
 		r.rolled = c.begin
+	} else if hasNext && c.begin-r.columns[len(r.columns)-1].end >= hotLayers[layer+1].span {
+		h.roll(layer) // a merged column must not claim the time in which nothing was recorded
+		r.rolled = c.begin
 	}
-	r.columns = append(r.columns, c)
-	if layer+1 < len(hotLayers) && c.end-r.rolled >= hotLayers[layer+1].span {
-		var in []*hotColumn
-		for _, o := range r.columns {
-			if o.end > r.rolled {
-				in = append(in, o)
-			}
-		}
-		r.rolled = c.end
-		h.add(layer+1, merge(in))
+	c.layer, c.number = layer, r.added
+	r.columns, r.added = append(r.columns, c), r.added+1
+	if hasNext && c.end-r.rolled >= hotLayers[layer+1].span {
+		h.roll(layer)
 	}
 	if n := len(r.columns) - hotLayers[layer].keep; n > 0 {
 		r.columns = slices.Delete(r.columns, 0, n)
+	}
+}
+
+// roll merges the columns of a layer that the next layer lacks, and adds the result to that.
+func (h *HotHistory) roll(layer int) {
+	r := &h.layers[layer]
+	in := slices.DeleteFunc(slices.Clone(r.columns), func(c *hotColumn) bool { return c.end <= r.rolled })
+	if len(in) > 0 {
+		r.rolled = in[len(in)-1].end
+		h.add(layer+1, merge(in))
 	}
 }
 

@@ -7868,8 +7868,10 @@ type HotMapResponse struct {
 	// Column ends in Unix ms, oldest first.
 	Times []uint64 `protobuf:"varint,2,rep,packed,name=times,proto3" json:"times,omitempty"`
 	// Row by row, a value for each column; -1 where nothing is known.
-	Cells         []float64 `protobuf:"fixed64,3,rep,packed,name=cells,proto3" json:"cells,omitempty"`
-	Unit          string    `protobuf:"bytes,4,opt,name=unit,proto3" json:"unit,omitempty"`
+	Cells []float64 `protobuf:"fixed64,3,rep,packed,name=cells,proto3" json:"cells,omitempty"`
+	Unit  string    `protobuf:"bytes,4,opt,name=unit,proto3" json:"unit,omitempty"`
+	// For each row, the shard that now holds its first key; 0 if that is not known.
+	ShardIds      []uint64 `protobuf:"varint,5,rep,packed,name=shard_ids,json=shardIds,proto3" json:"shard_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7930,6 +7932,13 @@ func (x *HotMapResponse) GetUnit() string {
 		return x.Unit
 	}
 	return ""
+}
+
+func (x *HotMapResponse) GetShardIds() []uint64 {
+	if x != nil {
+		return x.ShardIds
+	}
+	return nil
 }
 
 type DecommissionNodeRequest struct {
@@ -10690,12 +10699,13 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\aback_ms\x18\x01 \x01(\x04R\x06backMs\x12\x18\n" +
 	"\acolumns\x18\x02 \x01(\rR\acolumns\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\rR\x04rows\x12\x0e\n" +
-	"\x02by\x18\x04 \x01(\tR\x02by\"h\n" +
+	"\x02by\x18\x04 \x01(\tR\x02by\"\x85\x01\n" +
 	"\x0eHotMapResponse\x12\x16\n" +
 	"\x06bounds\x18\x01 \x03(\fR\x06bounds\x12\x14\n" +
 	"\x05times\x18\x02 \x03(\x04R\x05times\x12\x14\n" +
 	"\x05cells\x18\x03 \x03(\x01R\x05cells\x12\x12\n" +
-	"\x04unit\x18\x04 \x01(\tR\x04unit\"K\n" +
+	"\x04unit\x18\x04 \x01(\tR\x04unit\x12\x1b\n" +
+	"\tshard_ids\x18\x05 \x03(\x04R\bshardIds\"K\n" +
 	"\x17DecommissionNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"\xbb\x01\n" +

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/cluster/shardops"
@@ -56,6 +57,7 @@ type DriverConfig struct {
 	Reports  *Receiver
 	Jobs     *jobs.Runner
 	Shards   *shardops.Client
+	Gate     *clusterversion.Gate
 	Interval time.Duration  // between two rounds
 	Wake     cluster.Wakeup // asks for a round before the interval has passed
 	// Bootstrap returns the bootstrap record while the cluster is being created, and nil afterwards.
@@ -112,6 +114,7 @@ type leadership struct {
 	ctx          context.Context // ends with the term
 	wg           sync.WaitGroup  // for the operators that are starting, and the leader transfers
 	bootstrapped bool            // the creation of the cluster has finished
+	heatRestored bool            // the stored heat map has been read
 	trimmed      time.Duration   // Boot time of the last trim of the shard histories
 	trimAt       base.ShardID    // where an incomplete trim continues
 
@@ -207,6 +210,9 @@ func (w *leadership) round() {
 	w.findEndedJobs(now)
 	w.cancelOverdue(now)
 	w.writeHistory()
+	if err := w.keepHeat(); err != nil {
+		w.cfg.Logger.Debug("cannot keep the heat map; will retry", "err", err)
+	}
 }
 
 // plan runs the planner and returns the operators to start. If blocked is not nil, plan only records it as the reason why
@@ -234,7 +240,9 @@ func (w *leadership) plan(p *Policy, blocked error) []*runningOperator {
 		st.planner = plan.NewPlanner(now)
 		st.active, st.began = now, now
 	}
-	st.heat.Observe(c.view, now)
+	if w.heatRestored {
+		st.heat.Observe(c.view, now)
+	}
 	st.growth.Observe(c.view, now)
 	p.growth = st.growth
 	cfg := p.PlanConfig()

@@ -135,10 +135,17 @@ func (s *Load) HotMap(ctx context.Context, req *pb.HotMapRequest) (*pb.HotMapRes
 	rows := int(min(cmp.Or(req.Rows, heatMapRows), maxHeatRows))
 	now, wall := s.Clock.Boot(), s.Clock.Wall()
 	resp := &pb.HotMapResponse{Unit: unit}
-	s.View.Read(func(*plan.ClusterView) {
+	s.View.Read(func(v *plan.ClusterView) {
 		heat := s.View.HeatLocked().Map(now, back, columns, rows, req.By)
 		for _, b := range heat.Bounds {
 			resp.Bounds = append(resp.Bounds, []byte(b))
+		}
+		for _, start := range heat.Bounds[:max(len(heat.Bounds)-1, 0)] {
+			var id base.ShardID
+			if sh := v.Find(start); sh != nil {
+				id = sh.ID
+			}
+			resp.ShardIds = append(resp.ShardIds, uint64(id))
 		}
 		for _, e := range heat.Times {
 			resp.Times = append(resp.Times, uint64(wall.Add(e-now).UnixMilli()))
