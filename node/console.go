@@ -41,7 +41,7 @@ func newConsole(n *Node) *console.Console {
 			"address", n.HTTPAddr(), "remedy", "use --console auto, or keep the address private")
 	}
 	services := authz.NewConsoleBridge(n.auth)
-	for _, desc := range []*grpc.ServiceDesc{n.adminService(), n.keyspaceService(), n.backupService(), n.routeService()} {
+	for _, desc := range []*grpc.ServiceDesc{n.adminService(), n.keyspaceService(), n.backupService(), n.routeService(), n.viewService()} {
 		services.RegisterService(desc, nil)
 	}
 	return console.New(console.Config{

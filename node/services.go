@@ -215,9 +215,15 @@ func (n *Node) routeService() *grpc.ServiceDesc {
 	return n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil)
 }
 
+// viewService is like backupService, for ViewService.
+func (n *Node) viewService() *grpc.ServiceDesc {
+	return n.servedByMember(pb.ViewService_ServiceDesc, func(m *member) any { return m.views }, nil, nil)
+}
+
 // registerServices registers the services of this file.
 func registerServices(n *Node) {
-	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewService_ServiceDesc, pb.ViewPeerService_ServiceDesc)
+	n.server.RegisterService(n.viewService(), nil)
+	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewPeerService_ServiceDesc)
 	n.server.RegisterService(n.backupService(), nil)
 	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupPeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)

@@ -48,6 +48,29 @@ const SpreadingPrefix = WarningPrefix + "until their replicas have moved, "
 // NoZones is the detail of ZoneToSpare in a cluster with one failure domain.
 const NoZones = "not checked, because no label of the spread divides the nodes"
 
+// NotProtected and CannotSurvive are in the details of ZoneToSpare and NodeToSpare if the cluster is too small, or its rules ask for too
+// little, to have one to spare.
+const (
+	NotProtected  = "the rules and the nodes do not protect"
+	CannotSurvive = "cannot survive the loss of a node"
+)
+
+// Exposed reports whether a check passes only because no placement could protect the shards from the loss of a node or a zone.
+func (c Check) Exposed() bool {
+	return c.OK && (c.Name == ZoneToSpare && strings.Contains(c.Detail, NotProtected) || c.Name == NodeToSpare && strings.Contains(c.Detail, CannotSurvive))
+}
+
+// DrainWarning returns what to tell somebody who drains a node in order to stop it, or "". A drain succeeds even if a quorum still needs
+// the node's replicas.
+func DrainWarning(st *pb.ClusterStatusResponse) string {
+	for _, c := range st.GetFindings() {
+		if c.GetName() == NodeToSpare && !c.GetOk() {
+			return WarningPrefix + "run `shardctl health` before you stop the node: " + c.GetDetail()
+		}
+	}
+	return ""
+}
+
 // Warns reports whether the check has a warning.
 func (c Check) Warns() bool { return strings.HasPrefix(c.Detail, WarningPrefix) }
 

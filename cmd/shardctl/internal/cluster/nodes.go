@@ -147,14 +147,12 @@ decommission".` + jobs.Help,
 	})
 }
 
-// warnIfNoNodeToSpare follows a drain, which succeeds even if a quorum still needs the drained node's replicas.
+// warnIfNoNodeToSpare follows a drain.
 func warnIfNoNodeToSpare(o *env.Conn, c *cobra.Command) {
 	_ = o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error { // the drain has succeeded in any case
 		st, err := a.ClusterStatus(ctx)
-		for _, check := range st.GetFindings() {
-			if check.GetName() == verdict.NodeToSpare && !check.GetOk() {
-				c.PrintErrln("warning: run `shardctl health` before you stop the node:", render.Printable(check.GetDetail()))
-			}
+		if warning := verdict.DrainWarning(st); warning != "" {
+			c.PrintErrln(render.Printable(warning))
 		}
 		return err
 	})

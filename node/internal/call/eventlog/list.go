@@ -244,6 +244,14 @@ func Transferred(shard base.ShardID, from, to base.StoreID, asker string) *pb.Cl
 	return &pb.ClusterEvent{Topic: Shards, Summary: summary, Detail: "requested by " + cmp.Or(asker, "a user")}
 }
 
+// NotTransferred returns the event of such a transfer that has failed.
+func NotTransferred(shard base.ShardID, to base.StoreID, asker string, err error) *pb.ClusterEvent {
+	return &pb.ClusterEvent{
+		Topic: Shards, Summary: fmt.Sprintf("Could not move the leadership of %s to %s", shard, to), Warning: true,
+		Detail: join("requested by "+cmp.Or(asker, "a user"), status.Convert(err).Message()),
+	}
+}
+
 // Recovered returns the event of a recovery from the loss of quorums.
 func Recovered(lost []base.StoreID) *pb.ClusterEvent {
 	names := make([]string, len(lost))

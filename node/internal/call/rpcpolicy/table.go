@@ -463,6 +463,8 @@ var pages = map[string]Callers{
 	"/console/api/requests":   Principals,
 	"/console/api/eventlog":   Principals,
 	"/console/api/key":        Principals,
+
+	"/console/api/transactions": Principals,
 }
 
 // OfPage returns who may see the page with an http.ServeMux pattern. A page that is not in the table is for admins.

@@ -254,7 +254,7 @@ func (a *Account) Results() []*pb.HealthCheck {
 		spare = Fail("%s would stop if one more node failed: %s; stop no node until the voters run, have caught up and "+
 			"pass their checks", base.Count(a.fragile.Count, "shard"), &a.fragile)
 	case a.members < 3:
-		spare = Pass("a cluster of %d cannot survive the loss of a node; that takes three or more nodes", a.members)
+		spare = Pass("a cluster of %d %s; that takes three or more nodes", a.members, verdict.CannotSurvive)
 	case a.fewByRule:
 		spare = Pass("any one node may be lost, except for shards whose rule asks for fewer than 3 replicas")
 	}

@@ -108,7 +108,7 @@ func (z *zoneAccount) result(nodeToSpare bool) Result {
 			break // so may any part of it
 		}
 		shards := base.Count(exposed, "shard")
-		parts = append(parts, fmt.Sprintf("the rules and the nodes do not protect %s from the loss of a %s", shards, label))
+		parts = append(parts, fmt.Sprintf("%s %s from the loss of a %s", verdict.NotProtected, shards, label))
 	}
 	text := cmp.Or(strings.Join(parts, "; "), verdict.NoZones)
 	if z.inOneRegion {

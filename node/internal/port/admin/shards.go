@@ -156,6 +156,7 @@ func (s *Shards) TransferLeader(ctx context.Context, req *pb.TransferLeaderReque
 	defer cancel()
 	from, term, err := s.Ops.TransferLeader(ctx, sh, to)
 	if err != nil {
+		s.AddEvent(eventlog.NotTransferred(sh, to, caller.Requester(ctx).Name(), err))
 		return nil, err
 	}
 	s.Logger.Info("leadership transferred on request", "shard", sh.String(), "from", from.String(), "to", to.String())

@@ -17,7 +17,7 @@ import (
 type ConsoleBackend struct {
 	Authorizer *Authorizer
 	Anonymous  console.Anonymous // which callers without credentials may use the console
-	Services   *inproc.Bridge    // from NewConsoleBridge, with this node's admin, keyspace, backup and route services
+	Services   *inproc.Bridge    // from NewConsoleBridge, with this node's admin, keyspace, backup, route and view services
 	Dial       func(address string) (grpc.ClientConnInterface, error)
 }
 
@@ -43,7 +43,7 @@ func (b ConsoleBackend) Identify(r *http.Request) (console.Viewer, error) {
 	conn := b.Services.Connect(r)
 	v := console.Viewer{
 		Admin: p.unrestricted(), Client: pb.NewAdminServiceClient(conn), Keyspaces: pb.NewKeyspaceServiceClient(conn),
-		Backups: pb.NewBackupServiceClient(conn), Routes: pb.NewRouteServiceClient(conn),
+		Backups: pb.NewBackupServiceClient(conn), Routes: pb.NewRouteServiceClient(conn), Views: pb.NewViewServiceClient(conn),
 	}
 	if !p.who.Anonymous() {
 		v.Name = p.who.String()

@@ -7,6 +7,7 @@ import (
 	"io"
 	"mime"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/userfile"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // action is a button of the page.
@@ -83,6 +85,10 @@ func (c *Console) serveAction(w http.ResponseWriter, r *http.Request, v Viewer) 
 	ctx, cancel := context.WithTimeout(r.Context(), actionTimeout)
 	defer cancel()
 	resp, err := req.call(ctx, v.Client)
+	var warnings []string
+	if err == nil {
+		warnings = req.warnings(ctx, v.Client, resp)
+	}
 	if !req.DryRun {
 		c.cfg.Logger.Info("console action", "action", req.Action, "who", v.Name, "from", r.RemoteAddr, "outcome", status.Code(err).String())
 	}
@@ -92,7 +98,25 @@ func (c *Console) serveAction(w http.ResponseWriter, r *http.Request, v Viewer) 
 	if err != nil {
 		return err
 	}
-	return writeJSON(w, toObject(resp))
+	out := toObject(resp)
+	out["warnings"] = warnings
+	return writeJSON(w, out)
+}
+
+// warnings returns what shardctl prints beside the result of the action's command.
+func (r *actionRequest) warnings(ctx context.Context, admin pb.AdminServiceClient, resp proto.Message) []string {
+	var objection, aboutDrain string
+	if started, ok := resp.(interface{ GetJob() *pb.Job }); ok && r.Action != "cancel" {
+		objection = started.GetJob().GetSpec().GetReason()
+	}
+	if r.Action == "drain" {
+		st, err := admin.ClusterStatus(ctx, &pb.ClusterStatusRequest{})
+		aboutDrain = verdict.DrainWarning(st)
+		if err != nil {
+			aboutDrain = verdict.WarningPrefix + "it is not known whether the cluster can spare the node: " + status.Convert(err).Message()
+		}
+	}
+	return slices.DeleteFunc([]string{objection, aboutDrain}, func(text string) bool { return text == "" })
 }
 
 // parse checks that the request has exactly the arguments of its action, and reads them.

@@ -53,6 +53,8 @@ type Viewer struct {
 	Backups pb.BackupServiceClient
 	// Routes does the same for RouteService. If it is nil, the console cannot look up keys.
 	Routes pb.RouteServiceClient
+	// Views does the same for ViewService. If it is nil, the console shows no transactions.
+	Views pb.ViewServiceClient
 }
 
 // Config says what a console is made of.

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // canned is a connection with one response for each RPC. It fails the other RPCs.
@@ -126,6 +127,20 @@ func TestTheLastGoodBackupIsTheOneInTheStorage(t *testing.T) {
 	} {
 		if text := string(canned{responses: []proto.Message{&pb.BackupStatusResponse{Catalog: catalog}}}.view(t, "backups")); !strings.Contains(text, want) {
 			t.Errorf("want %s in %s", want, text)
+		}
+	}
+}
+
+func TestACheckIsOKOnlyIfItHasFoundWhatItsNameSays(t *testing.T) {
+	for want, c := range map[string]verdict.Check{
+		"ok":        {Name: verdict.ZoneToSpare, OK: true, Detail: "any one zone may be lost"},
+		"exposed":   {Name: verdict.ZoneToSpare, OK: true, Detail: verdict.NotProtected + " 9 shards from the loss of a zone"},
+		"unchecked": {Name: verdict.ZoneToSpare, OK: true, Detail: verdict.NoZones},
+		"warn":      {Name: verdict.ZoneToSpare, OK: true, Detail: verdict.SpreadingPrefix},
+		"bad":       {Name: verdict.ZoneToSpare},
+	} {
+		if got := resultOf(c); got != want {
+			t.Errorf("%+v is %q, want %q", c, got, want)
 		}
 	}
 }

@@ -30,6 +30,9 @@ type shardRow struct {
 	Leader   uint64   `json:"leader"`
 	Nodes    []uint64 `json:"nodes"`
 	Learners []uint64 `json:"learners,omitempty"` // those of Nodes that do not vote
+	// During a membership change, those of Nodes that vote only in the new configuration, and only in the old one.
+	Incoming []uint64 `json:"incoming,omitempty"`
+	Outgoing []uint64 `json:"outgoing,omitempty"`
 	Size     uint64   `json:"size_bytes"`
 	Requests float64  `json:"requests"` // per second
 }
@@ -53,8 +56,13 @@ func (p *shardPage) add(shards []*pb.ShardInfo) error {
 		}
 		for _, r := range s.Replicas {
 			row.Nodes = append(row.Nodes, r.NodeId)
-			if r.Role == base.RoleLearner.String() {
+			switch r.Role {
+			case base.RoleLearner.String():
 				row.Learners = append(row.Learners, r.NodeId)
+			case base.RoleIncoming.String():
+				row.Incoming = append(row.Incoming, r.NodeId)
+			case base.RoleOutgoing.String():
+				row.Outgoing = append(row.Outgoing, r.NodeId)
 			}
 		}
 		text, err := json.Marshal(row)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/url"
@@ -45,6 +46,8 @@ var views = map[string]func(reader, context.Context) (content any, intervals int
 	"eventlog":   reader.eventlog,
 	"key":        reader.locate,
 	"encryption": reader.encryption,
+
+	"transactions": reader.transactions,
 }
 
 // query is a view with those parameters that it uses.
@@ -328,14 +331,38 @@ func (r reader) node(ctx context.Context) (any, int, error) {
 	return object{"why": toObject(why)}, 2, err
 }
 
+// checkRow is a check with the word that the page shows for it.
+type checkRow struct {
+	verdict.Check
+	Result string `json:"result"`
+}
+
+// resultOf says "ok" only of a check that has found what its name says.
+func resultOf(c verdict.Check) string {
+	switch {
+	case !c.OK:
+		return "bad"
+	case c.Warns():
+		return "warn"
+	case c.Exposed():
+		return "exposed"
+	case c.Detail == verdict.NoZones:
+		return "unchecked"
+	}
+	return "ok"
+}
+
 // report returns the checks with the verdict of `shardctl health`. from counts the shards if the verdict depends on them.
 func (r reader) report(ctx context.Context, from pb.AdminServiceClient, s *verdict.Survey) object {
 	level, why := verdict.Judge(s.Checks, func(silent []uint64) (*pb.ClusterStatusResponse, error) {
 		return from.ClusterStatus(ctx, &pb.ClusterStatusRequest{Details: true, SilentNodes: silent})
 	})
-	checks := s.Checks
-	if r.brief && s.Large() {
-		checks = slices.DeleteFunc(slices.Clone(checks), func(c verdict.Check) bool { return c.OK && !c.Warns() && c.Where != "cluster" })
+	isBrief := r.brief && s.Large()
+	checks := []checkRow{}
+	for _, c := range s.Checks {
+		if !isBrief || !c.OK || c.Warns() || c.Where == "cluster" {
+			checks = append(checks, checkRow{c, resultOf(c)})
+		}
 	}
 	passes := verdict.Failed(s.Checks) == 0
 	return object{"ok": passes, "verdict": level.String(), "why": why, "checks": checks, "check_count": len(s.Checks)}
@@ -366,7 +393,9 @@ func (r reader) health(ctx context.Context) (any, int, error) {
 		return nil, 0, s.Err
 	}
 	if s.Status == nil {
-		s.Checks[len(s.Checks)-1].Detail += ". This is the view of one node. Run `shardctl health` on a machine that reaches all nodes."
+		last := &s.Checks[len(s.Checks)-1]
+		last.Detail = strings.TrimSuffix(last.Detail, fmt.Sprint(": ", s.Err)) + // the other checks name the cause more plainly
+			". This is the view of one node. Run `shardctl health` on a machine that reaches all nodes."
 	}
 	from := r.Client
 	if s.Via != "" && r.Admin { // this node is cut off

@@ -71,7 +71,7 @@ func TestTheConsoleShowsNoValueWhileDataIsOff(t *testing.T) {
 		testutil.Must(t, err)
 		for _, view := range []string{
 			"session", "health", "nodes", "shards", "heat", "jobs", "shard?id=2", "node?id=1", "keyspaces", "backups", "requests",
-			"eventlog", "key?key=a",
+			"eventlog", "key?key=a", "transactions",
 		} {
 			if r := s.sendHead("GET /console/api/" + view).read(); r.StatusCode == 404 || strings.Contains(r.body, value) {
 				t.Errorf("%s: %s %s", view, r.Status, r.body)

@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	patience     = 2 * time.Minute
-	wide, narrow = 1440, 390
-	screenshots  = "../../../../../build/console/"
+	patience             = 2 * time.Minute
+	wide, laptop, narrow = 1440, 1280, 390
+	screenshots          = "../../../../../build/console/"
 )
 
 // markup is a key or label that would make an element if it were taken for HTML.
@@ -30,6 +30,10 @@ addEventListener('unhandledrejection', e => problems.push(String(e.reason)));
 addEventListener('securitypolicyviolation', e => problems.push(e.violatedDirective));
 new MutationObserver(all => all.forEach(m => m.addedNodes.forEach(n => flights += n.className === 'flight')))
   .observe(document, {childList: true, subtree: true});`
+
+// overflowing returns the text of the first column whose content is wider than it is.
+const overflowing = `() => [...document.querySelectorAll('.figures > *, .charts > *, .columns > *, .nodes > *, .events li > *, td, th')]
+  .find(e => e.scrollWidth > e.clientWidth + 1)?.innerText ?? ''`
 
 type tab struct {
 	*rod.Page
@@ -144,22 +148,26 @@ func (p tab) searchKey(key string) {
 func (p tab) run(line string) {
 	p.t.Helper()
 	p.shows("#dialog .command", line)
-	p.find("#dialog .primary").MustClick()
+	p.find("#dialog .primary:enabled").MustClick()
 	p.shows("#outcome", `Job j\d+ is done|Done`)
 	p.escape()
 	p.escape()
 	p.holds(`document.querySelector('#panel').hidden`)
 }
 
-// shoot takes a screenshot at each width and in each scheme. It checks that the page fits and has taken no text for markup.
+// shoot takes a screenshot at each width and in each scheme. It checks that the page fits, that no column runs into the next, and that
+// no text was taken for markup.
 func (p tab) shoot(name string) {
 	p.t.Helper()
 	for _, scheme := range []string{"light", "dark"} {
 		p.prefer(scheme)
-		for _, width := range []int{narrow, wide} {
+		for _, width := range []int{narrow, laptop, wide} {
 			p.resize(width)
 			p.MustScreenshot(fmt.Sprintf("%s%s-%s-%d.png", screenshots, strings.ReplaceAll(name, " ", "-"), scheme, width))
 			p.holds(`document.documentElement.scrollWidth <= innerWidth && !document.querySelector('u')`)
+			if over := p.MustEval(overflowing).Str(); over != "" {
+				p.t.Errorf("%s at %d pixels: %q runs out of its column", name, width, over)
+			}
 		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"testing"
 )
 
@@ -62,8 +63,11 @@ func (c *cluster) read(name string) string {
 // start starts the next node, and takes its addresses from its log. All but the first one join.
 func (c *cluster) start(flags ...string) *process {
 	name := fmt.Sprintf("db-%d", len(c.nodes)+1)
+	if !slices.Contains(flags, "--labels") {
+		flags = append(flags, "--labels", fmt.Sprintf("zone=%c", 'a'+len(c.nodes)))
+	}
 	flags = append(flags, "--name", name, "--data-dir", name, "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0",
-		"--log-format", "json", "--down-after", "15s", "--backup-dir", c.dir, "--labels", fmt.Sprintf("zone=%c", 'a'+len(c.nodes)))
+		"--log-format", "json", "--down-after", "15s", "--backup-dir", c.dir)
 	if len(c.nodes) > 0 {
 		flags = append(flags, "--join", c.nodes[0].address)
 	}

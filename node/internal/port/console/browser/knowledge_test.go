@@ -91,13 +91,13 @@ func checkDialogs(c *cluster, p tab) {
 	p.holds(`state.shards.get(2)?.leader === 1`) // the dialog does not offer the leader
 	p.find("[data-action=transfer-leader]").MustClick()
 	p.find("#dialog [name=to]").MustSelect("n3")
-	p.find("#dialog .primary").MustClick()
+	p.find("#dialog .primary:enabled").MustClick()
 	p.shows("#outcome", "the leadership of s2 has moved from n1 to n3")
 	p.escape()
 	p.shows("#activity", "Moved the leadership of s2 from n1 to n3 · requested by")
 
 	p.find("[data-action=split]").MustClick() // the shard has only one key
-	p.find("#dialog .primary").MustClick()
+	p.find("#dialog .primary:enabled").MustClick()
 	p.shows("#outcome", `Job j\d+ has failed[^]*fewer than two keys`)
 	p.shoot(fmt.Sprint(len(c.nodes), " failed job"))
 	p.escape()
@@ -111,7 +111,7 @@ func checkBackups(c *cluster, p tab) {
 	p.shows("#page h2", `newest backup of all keys is \d+ s old`)
 	c.ctl("backup", "create", "some", "a", "--prefix")
 	c.ctl("backup", "delete", "all", id, "--yes")
-	p.shows("#page", `no backup of all keys[^]*`+id+` was deleted[^]*has only the keys a \.\. b`)
+	p.shows("#page", `no backup of all keys[^]*`+id+` was deleted[^]*backed up only the keys a \.\. b`)
 	p.shows("#page tr", id+`\s+deleted\s+full`)
 	p.shoot(fmt.Sprint(len(c.nodes), " deleted backup"))
 }
@@ -217,7 +217,7 @@ func TestWhatTheConsoleKnowsOfTransientStates(t *testing.T) {
 		s.job.Store(&pb.Job{JobId: 7, State: "running"})
 		p.search("n2")
 		p.find("[data-action=drain]").MustClick()
-		p.find("#dialog .primary").MustClick()
+		p.find("#dialog .primary:enabled").MustClick()
 		p.shows("#outcome .busy", "Job j7 is running")
 		s.job.Store(nil)
 		p.shows("#outcome", "The state of job j7 is unknown: the meta shard has no leader")

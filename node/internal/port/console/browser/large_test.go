@@ -38,7 +38,7 @@ type generated struct {
 }
 
 func (g generated) Identify(*http.Request) (console.Viewer, error) {
-	return console.Viewer{Admin: true, Client: pb.NewAdminServiceClient(g), Backups: pb.NewBackupServiceClient(g)}, nil
+	return console.Viewer{Admin: true, Client: pb.NewAdminServiceClient(g), Backups: pb.NewBackupServiceClient(g), Views: pb.NewViewServiceClient(g)}, nil
 }
 
 func (g generated) OpenStream(*http.Request) (func(), error) { return func() {}, nil }
@@ -142,9 +142,19 @@ func backups() *pb.BackupCatalog {
 		job(90_000, pb.BackupState_BACKUP_STATE_RUNNING, &pb.BackupProgress{Shards: largeShards, ShardsDone: 3100}),
 	}
 	jobs[1].Error, jobs[2].EndedMs = failure, 0
-	return &pb.BackupCatalog{Jobs: jobs, Schedules: []*pb.BackupSchedule{
+	stored := &pb.StoredBackup{Target: spec, Id: jobs[0].Id, MomentMs: now - 2*hour, CheckedMs: now - 20_000}
+	return &pb.BackupCatalog{Jobs: jobs, Newest: stored, Stored: []*pb.StoredBackup{stored}, Schedules: []*pb.BackupSchedule{
 		{Name: "hourly", Spec: spec, Cron: "@hourly", Keep: 48, NextMs: now + hour, LastGoodMs: now - 2*hour, LastError: failure},
 	}}
+}
+
+func locks() []*pb.Lock {
+	const batch = 0xfedcba9876543211
+	keys := []*pb.LockedKeys{{Start: key(9), Exclusive: true}, {Start: key(10), End: []byte{3}}}
+	return []*pb.Lock{
+		{ShardId: 9, Leader: true, State: "held", Operation: "batch", AgeMs: 7000, Keys: keys, BatchId: batch, Coordinator: 2, Client: "10.0.0.7:5100"},
+		{ShardId: 9, Leader: true, State: "waiting", Operation: "put", AgeMs: 400, Keys: keys[:1], BatchId: batch},
+	}
 }
 
 func (g generated) Invoke(_ context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
@@ -186,6 +196,11 @@ func (g generated) Invoke(_ context.Context, method string, req, reply any, _ ..
 		out.Catalog = backups()
 	case *pb.BalanceStatusResponse:
 		out.State = "running"
+		out.Recent = []*pb.Operator{{Kind: "transfer", State: "failed", AgeMs: 5000, Reason: "transfer s9 n2 -> n3", Error: "n3 is behind"}}
+	case *pb.ListViewsResponse:
+		out.Views = []*pb.ViewInfo{{ViewId: "5f0c2a9be1d47c36", Owner: "ada", AgeMs: 180_000, ReadVersion: 1, KeptBytes: map[uint64]uint64{1: 1 << 20, 2: 2 << 20}}}
+	case *pb.ListLocksResponse:
+		out.Locks = locks()
 	case *pb.ListJobsResponse:
 		out.Jobs = []*pb.Job{{JobId: 7, State: "running", Spec: &pb.JobSpec{Kind: "move", ShardId: 9, FromNode: lostNode, ToNode: spareNode},
 			Steps: []*pb.JobStep{{Name: "snapshot", State: "running", BytesDone: 80 << 20, BytesTotal: 200 << 20}, {Name: "catch up", State: "waiting"}}}}

@@ -185,7 +185,7 @@ func TestBackupsFromNoneToASchedule(t *testing.T) {
 	p.shoot("1 no backups")
 	c.ctl("put", "k", "v")
 	c.ctl("backup", "create", "once", markup, "--prefix")
-	p.shows("#page", `no backup of all keys[^]*has only the keys `+markup+`[^]*No schedule`)
+	p.shows("#page", `no backup of all keys[^]*backed up only the keys `+markup+`[^]*No schedule`)
 	c.ctl("backup", "schedule", "set", "nightly", "prod", "--cron", "0 3 * * *", "--keep", "14")
 	p.shows("#page tr", `nightly\s+ok\s+0 3 \* \* \*\s+newest 14\s+\d+ s ago`)
 	p.shows("#page h2", `newest backup of all keys is \d+ s old`)
@@ -193,4 +193,13 @@ func TestBackupsFromNoneToASchedule(t *testing.T) {
 	p.shoot("1 backups")
 	p.visit("events")
 	p.shows("#page", "finished · prod, schedule nightly")
+
+	if err := os.RemoveAll(filepath.Join(c.dir, "prod")); err != nil {
+		t.Fatal(err)
+	}
+	p.visit("backups")
+	p.shows("#verdict", `At risk[^]*schedule nightly, .* is missing or incomplete in the storage \(last checked \d+s ago\)`)
+	p.shows("#page h2", "The storage has no backup of all keys")
+	p.shows("#page tr", `nightly\s+backup missing[^]*none\s+\d+ s ago`)
+	p.shoot("1 lost backup")
 }

@@ -28,6 +28,9 @@ function field(name, argument, shardID) {
 const pollMs = 1000;
 const hasEnded = job => ['done', 'failed', 'cancelled'].includes(job.state);
 
+const warningsOf = response => [...response.warnings, ...response.blocked ?? []]
+  .map(text => h('p.warning.warn', linked(text.replace(/^warning:/, 'Warning:'))));
+
 function progress(job) {
   const hasFindings = job.findings.length > 0;
   return [
@@ -69,27 +72,40 @@ export function openAction(name, given) {
   const {actions: {[name]: action}, admin} = state.session, dialog = $('#dialog');
   const missing = [...action.command.matchAll(/\{(\w+)\}/g)].map(match => match[1]).filter(argument => !given[argument]);
   const line = h('code.command'), outcome = h('div.stack', {id: 'outcome', role: 'status'});
-  const close = h('button.end', {type: 'button'}, 'Close'), run = h('button.primary', {disabled: !admin}, 'Run');
-  const form = h('form.stack', h('h1', action.title), missing.map(argument => field(name, argument, given.shard)), line, outcome, h('div.row', close, run));
+  const warnings = h('div.stack', {id: 'warnings', role: 'alert'});
+  const close = h('button.end', {type: 'button'}, 'Close'), run = h('button.primary', 'Run');
+  const form = h('form.stack', h('h1', action.title), missing.map(argument => field(name, argument, given.shard)), line, warnings, outcome, h('div.row', close, run));
   const args = () => ({...given, ...Object.fromEntries(new FormData(form))});
   let latest = 0, typing;
 
   // send shows the response, unless a later request has overtaken it.
   async function send(dryRun, show) {
     const turn = ++latest;
-    await post('action', {action: name, args: args(), dry_run: dryRun}).then(response => turn === latest && show(response), error => {
-      if (!dryRun) run.disabled = false;
-      if (turn === latest) patch(outcome, failure(error, dryRun));
+    await post('action', {action: name, args: args(), dry_run: dryRun}).then(response => {
+      if (turn !== latest) return;
+      patch(warnings, warningsOf(response));
+      show(response);
+    }, error => {
+      if (turn !== latest) return;
+      run.disabled = false;
+      patch(outcome, failure(error, dryRun));
     });
   }
-  const showPlan = plan => patch(outcome, plan.job && [h('h3', 'Plan'), steps(plan.job)], plan.blocked?.map(text => h('p.warn', text)));
+
+  function showPlan(plan) {
+    patch(outcome, plan.job && [h('h3', 'Plan'), steps(plan.job)]);
+    run.disabled = false;
+  }
 
   form.oninput = () => {
     latest++;
     clearTimeout(typing);
     patch(line, commandLine(action, args()));
-    patch(outcome, !admin && h('p.warn', 'Only an admin may run this.'));
-    if (admin && action.dry_run && form.checkValidity()) typing = setTimeout(send, 200, true, showPlan);
+    const plans = admin && action.dry_run && form.checkValidity();
+    run.disabled = !admin || plans; // the warnings come with the plan, and must be on the screen first
+    patch(warnings);
+    patch(outcome, !admin && h('p.warn', 'Only an admin may run this.'), plans && h('p.dim', 'Checking the plan…'));
+    if (plans) typing = setTimeout(send, 200, true, showPlan);
   };
   form.onsubmit = event => {
     event.preventDefault();

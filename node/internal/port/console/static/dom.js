@@ -1,5 +1,7 @@
 // Elements and formats. A string always becomes a text node, so a key or a label cannot become markup.
 
+import {isOutage, lacksMetaLeader} from './state.js';
+
 export const $ = selector => document.querySelector(selector);
 
 const present = children => children.flat(Infinity).filter(c => c != null && c !== false && c !== '');
@@ -57,8 +59,24 @@ export const table = (head, rows) => h('div.scroll', h('table',
 export const card = (title, ...content) => h('section.card.stack', h('h2', title), content);
 export const badge = (tone, text) => h('span.badge.' + tone, text);
 
+// An outage gets a sentence, and its error is folded away.
+const outage = (view, outcome) => h('details.outage',
+  h('summary.warn', `${outcome}: ${lacksMetaLeader() ? 'the meta shard has no leader' : 'the cluster does not respond'}.`), h('p.dim.small', view.error));
+
+function failure(view) {
+  if (isOutage(view)) return outage(view, 'Not available');
+  if (view.code !== 'InvalidArgument') return h('p.warn', linked(view.error));
+  return h('p.warn', 'This link has a bad parameter: ', h('bdi', view.error), '. ', h('a', {href: '#page=' + route().page}, 'Open the page without it'));
+}
+
 // loaded shows a view, or why it is missing.
-export const loaded = (view, show) => !view ? h('p.dim', 'Loading…') : view.code ? h('p.warn', linked(view.error)) : show(view);
+export const loaded = (view, show) => !view ? h('p.dim', 'Loading…') : view.code ? failure(view) : show(view);
+
+// outdated marks content that comes from before the failure of a view.
+export const outdated = (view, content) => [outage(view, 'Out of date' + (view.since ? ' since ' + clock(view.since) : '')), h('div.outdated', content)];
+
+// lastLoaded is like loaded, but keeps the last content during an outage.
+export const lastLoaded = (view, show) => view?.last ? outdated(view, show(view.last)) : loaded(view, show);
 
 export function showTip(event, ...lines) {
   const tip = $('#tip');

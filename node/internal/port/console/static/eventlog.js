@@ -1,6 +1,6 @@
 // The list of events, which the cluster keeps in the meta shard.
 
-import {clock, h, href, linked, loaded, route, tabs} from './dom.js';
+import {clock, h, href, lastLoaded, linked, route, tabs} from './dom.js';
 import {state} from './state.js';
 
 const someEvents = 100, allEvents = 1000;
@@ -17,7 +17,7 @@ export const eventList = log => log.events.length ? h('ol.events', log.events.ma
 export function eventsPage() {
   const topics = {'': 'All', nodes: 'Nodes', shards: 'Shards', cluster: 'Cluster', ...state.session.admin && {backups: 'Backups'}};
   return h('section.card.stack', h('div.row', h('h2', 'Events, newest first'), h('nav.end', tabs('topic', eventsQuery().topic, topics))),
-    loaded(state.views.eventlog, log => [
+    lastLoaded(state.views.eventlog, log => [
       eventList(log), !route().all && log.events.length === someEvents && h('a', {href: href({all: 1})}, 'Show older events'),
     ]));
 }

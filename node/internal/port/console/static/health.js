@@ -6,7 +6,6 @@ import {state} from './state.js';
 const maxReasons = 4;
 
 const capitalized = text => text[0].toUpperCase() + text.slice(1);
-const warns = check => check.ok && check.detail?.startsWith('warning: ');
 
 // verdict returns its tone, its title, its reasons and its mark. Without a connection the last verdict counts for nothing.
 export function verdict() {
@@ -17,11 +16,12 @@ export function verdict() {
   const isHealthy = health.verdict === 'healthy', all = plural(health.check_count, 'check');
   // What does not answer is the likely cause of the rest.
   const rank = c => c.name === 'answers' ? 0 : c.where === 'cluster' ? 1 : 2;
-  const listed = health.checks.filter(c => health.ok ? warns(c) : !c.ok).sort((a, b) => rank(a) - rank(b));
-  if (isHealthy && !listed.length) return ['good', 'Healthy', [`All ${all} pass: every node responds, and every shard accepts writes.`], '✓'];
+  const listed = health.checks.filter(c => health.ok ? c.result === 'warn' : !c.ok).sort((a, b) => rank(a) - rank(b));
+  const limits = health.checks.filter(c => c.result === 'exposed').map(c => h('span.warn', capitalized(c.detail) + '.'));
+  if (isHealthy && !listed.length) return ['good', 'Healthy', [`All ${all} pass: every node responds, and every shard accepts writes.`, ...limits], '✓'];
   const reasons = listed.slice(0, maxReasons).map(c => [h('b', linked(c.where)), h('span.dim', ` ${c.name}: `), linked(c.detail)]);
   if (listed.length > maxReasons) reasons.push(h('a', {href: href({page: 'health'})}, `and ${listed.length - maxReasons} more`));
-  if (isHealthy) return ['good', 'Healthy, with ' + plural(listed.length, 'warning'), [`No check fails, but ${listed.length} of ${all} warned:`, ...reasons], '!'];
+  if (isHealthy) return ['warn', 'Healthy, with ' + plural(listed.length, 'warning'), [`No check fails, but ${listed.length} of ${all} warned:`, ...reasons, ...limits], '!'];
   const summary = `${capitalized(health.why)}. ${listed.length} of ${all} ${health.ok ? 'warned' : 'failed'}:`;
   return [health.verdict === 'degraded but safe' ? 'warn' : 'bad', capitalized(health.verdict), [summary, ...reasons], '!'];
 }
@@ -35,14 +35,13 @@ export const verdictCard = (tone, title, reasons, mark = '?') => h('section.card
   h('span.mark', {'aria-hidden': true}, mark), h('div', h('h1', title), h('ul', reasons.map(r => h('li', r)))));
 
 // The results of a check with their tones, the worst first.
-const tones = {bad: 'bad', warn: 'warn', ok: 'good'}, results = Object.keys(tones);
-const resultOf = check => !check.ok ? 'bad' : warns(check) ? 'warn' : 'ok';
+const tones = {bad: 'bad', warn: 'warn', exposed: 'warn', unchecked: 'dim', ok: 'good'}, results = Object.keys(tones);
 
-export const checkTable = checks => table(null, results.flatMap(result => checks.filter(c => resultOf(c) === result)
+export const checkTable = checks => table(null, results.flatMap(result => checks.filter(c => c.result === result)
   .map(c => [c.name, badge(tones[result], result), c.detail !== 'ok' && linked(c.detail)])));
 
 function checksCard(where, checks, unfolds) {
-  const node = state.nodes.get(Number(where.slice(1))), number = result => checks.filter(c => resultOf(c) === result).length;
+  const node = state.nodes.get(Number(where.slice(1))), number = result => checks.filter(c => c.result === result).length;
   return h('details.card', {id: 'checks-' + where, open: (number('ok') < checks.length && unfolds) || where === 'cluster'},
     h('summary', h('b', node ? nodeTitle(node) : where), results.filter(number).map(r => [' ', badge(tones[r], `${number(r)} ${r}`)])), checkTable(checks));
 }

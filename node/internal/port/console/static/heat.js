@@ -1,6 +1,6 @@
 // The heat map: keys from top to bottom, time from left to right.
 
-import {$, bytes, clock, h, loaded, range, rate, route, showTip, tabs} from './dom.js';
+import {$, bytes, clock, h, href, link, loaded, range, rate, route, showTip, tabs} from './dom.js';
 import {state} from './state.js';
 
 const ramp = [[20, 27, 48], [62, 42, 116], [150, 55, 125], [222, 102, 78], [244, 204, 110]];
@@ -28,15 +28,23 @@ function colour(share) {
   return `rgb(${ramp[i].map((low, k) => Math.round(low + (ramp[i + 1][k] - low) * (at - i)))})`;
 }
 
+// shardOf returns the shard that now holds the first key of a row, or '' if that is not known.
+const shardOf = (heat, row) => heat.shard_ids[row] ? 's' + heat.shard_ids[row] : '';
+
+function rowLabel(heat, row) {
+  const key = heat.bounds[row] || 'first', shard = shardOf(heat, row);
+  return h('code', {title: heat.bounds[row]}, shard ? link(shard, key) : key);
+}
+
 function chart(heat) {
   const rows = heat.bounds.length - 1;
-  if (rows < 1) return h('p.dim', 'No load is recorded yet. The history gets a column every 15 seconds, and restarts when the meta shard changes its leader.');
+  if (rows < 1) return h('p.dim', 'No load is recorded yet. The history gets a column every 15 seconds.');
   const step = Math.ceil(rows / keyLabels), labelled = [...Array(rows).keys()].filter(row => row % step === 0);
   const end = heat.times.at(-1), begin = heat.times[firstColumn(heat)] - (heat.times[1] - heat.times[0]);
   return [
     h('div.heat',
       h('div.keys.dim', {style: 'grid-template-rows: ' + labelled.map(row => Math.min(step, rows - row) / rows * 100 + '%').join(' ')},
-        labelled.map(row => h('code', {title: heat.bounds[row]}, heat.bounds[row] || 'first'))),
+        labelled.map(row => rowLabel(heat, row))),
       h('canvas', {id: 'heat', role: 'img', 'aria-label': 'Load by key range and time'}),
       h('div.times.dim.small', [0, .25, .5, .75, 1].map(part => h('span', clock(begin + part * (end - begin)))))),
     h('div.row.dim.small', notes(heat), h('span.end', '0'),
@@ -67,12 +75,20 @@ export function drawHeat() {
   });
 }
 
-export function pointAtHeat(event) {
-  const canvas = event.target, heat = state.views.heat;
-  if (canvas.id !== 'heat' || !heat?.cells) return;
+function cellAt({target: canvas, offsetX, offsetY}, heat) {
   const index = (share, n) => Math.max(0, Math.min(n - 1, Math.floor(share * n)));
-  const row = index(event.offsetY / canvas.clientHeight, canvas.height);
-  const column = firstColumn(heat) + index(event.offsetX / canvas.clientWidth, canvas.width);
-  const value = heat.cells[row * heat.times.length + column];
-  showTip(event, h('b', value < 0 ? 'not recorded' : amount(heat, value)), range({start: heat.bounds[row], end: heat.bounds[row + 1]}), clock(heat.times[column]));
+  return [index(offsetY / canvas.clientHeight, canvas.height), firstColumn(heat) + index(offsetX / canvas.clientWidth, canvas.width)];
+}
+
+export function pointAtHeat(event) {
+  const heat = state.views.heat;
+  if (event.target.id !== 'heat' || !heat?.cells) return;
+  const [row, column] = cellAt(event, heat), value = heat.cells[row * heat.times.length + column], shard = shardOf(heat, row);
+  showTip(event, h('b', value < 0 ? 'not recorded' : amount(heat, value)), range({start: heat.bounds[row], end: heat.bounds[row + 1]}),
+    clock(heat.times[column]), shard && `Click to open ${shard}, which holds the first of these keys.`);
+}
+
+export function clickHeat(event) {
+  const heat = state.views.heat, shard = heat?.cells && shardOf(heat, cellAt(event, heat)[0]);
+  if (shard) location.hash = href({open: shard});
 }

@@ -1,7 +1,7 @@
 // The page of the jobs and the placement driver.
 
 import {actionButton} from './actions.js';
-import {badge, clock, count, h, linked, loaded, plural} from './dom.js';
+import {badge, card, clock, count, duration, h, linked, loaded, plural, table} from './dom.js';
 import {state} from './state.js';
 import {steps, tone} from './steps.js';
 
@@ -37,10 +37,18 @@ const driverCard = driver => h('section.card.stack',
     h('span.row.end', driver.paused.length > 0 && actionButton('resume', {}), driver.state !== 'paused' && actionButton('pause', {}))),
   driver.problems.filter(p => p.what === shortage).map(shortageLine));
 
+// A transfer of leadership has no job, so only the driver's memory has those that it has tried.
+function failedTransfers({recent = []}) {
+  const failed = recent.filter(o => o.kind === 'transfer' && o.state === 'failed');
+  return failed.length > 0 && card('Leader transfers of the driver that have failed',
+    table(['When', 'Transfer', 'Error'], failed.map(o => [h('span.nowrap', duration(o.age_ms) + ' ago'), linked(o.reason), h('span.bad', linked(o.error))])));
+}
+
 export function jobsPage() {
   if (!state.session.admin) return h('p.card.dim', 'Only admins may see jobs.');
   return loaded(state.views.jobs, view => [
     loaded(view.driver, driverCard),
+    failedTransfers(view.driver),
     view.jobs.length ? h('div.columns', view.jobs.map(jobCard)) : h('p.card.dim', 'No jobs yet. Splits, merges and moves appear here with their steps.'),
   ]);
 }

@@ -7,13 +7,14 @@ import {$, h, href, lightScheme, patch, route, tabs} from './dom.js';
 import {encryptionPage} from './encryption.js';
 import {eventsPage, eventsQuery} from './eventlog.js';
 import {healthPage, verdict, verdictCard} from './health.js';
-import {drawHeat, heatPage, heatQuery, pointAtHeat} from './heat.js';
+import {clickHeat, drawHeat, heatPage, heatQuery, pointAtHeat} from './heat.js';
 import {jobsPage} from './jobs.js';
 import {keyspacesPage} from './keyspaces.js';
 import {clickMap, drawMap, mapPage, pointAtMap} from './map.js';
 import {panel} from './panel.js';
 import {pointAtChart} from './requests.js';
 import {forget, receive, state} from './state.js';
+import {transactionsPage} from './transactions.js';
 
 const pages = new Map(Object.entries({
   map: {title: 'Cluster', view: 'shards', also: ['requests', 'eventlog'], show: mapPage, draw: drawMap, command: 'shards list',
@@ -21,6 +22,7 @@ const pages = new Map(Object.entries({
   heat: {title: 'Heat map', view: 'heat', show: heatPage, draw: drawHeat, query: heatQuery, command: 'hot map'},
   events: {title: 'Events', view: 'eventlog', show: eventsPage, query: eventsQuery},
   jobs: {title: 'Jobs', view: 'jobs', show: jobsPage, command: 'jobs list', forAdmins: true},
+  transactions: {title: 'Transactions', view: 'transactions', show: transactionsPage, command: 'views list'},
   backups: {title: 'Backups', view: 'backups', show: backupsPage, command: 'backup status', forAdmins: true},
   keyspaces: {title: 'Keyspaces', view: 'keyspaces', show: keyspacesPage, command: 'keyspace list', forAdmins: true},
   encryption: {title: 'Encryption', view: 'encryption', show: encryptionPage, command: 'nodes encryption', forAdmins: true},
@@ -38,7 +40,7 @@ const maySee = id => state.session && (state.session.admin || isKey(id));
 const sleep = ms => new Promise(resolve => setTimeout(resolve, ms));
 const twin = path => h('a', {href: 'api/' + path, 'data-json': path}, 'JSON');
 
-let frame = 0;
+let frame = 0, shownHash;
 
 function refresh() {
   frame ||= requestAnimationFrame(() => {
@@ -48,6 +50,7 @@ function refresh() {
 }
 
 function render() {
+  if (location.hash !== shownHash) return; // the state still belongs to the previous link, and navigate is about to run
   const {session} = state, page = currentPage(), open = session && openID(), [tone, title, reasons, mark] = verdict();
   document.title = session ? `${title} · Shardd` : 'Shardd';
   document.body.classList.toggle('stale', Boolean(state.lost));
@@ -84,6 +87,18 @@ function refuse(error) {
   patch($('#refusal'), error.message);
 }
 
+// pageEvents yields the events of a page. If the node rejects a parameter of the page's own view, the other views go on without it.
+async function* pageEvents(query, own, others, signal, heard) {
+  const follow = names => events(new URLSearchParams([...query, ['views', [...new Set(names)]]]), signal, heard);
+  try {
+    yield* follow([...others, ...own]);
+  } catch (error) {
+    if (error.status !== 400) throw error;
+    for (const name of own) yield [name, {code: 'InvalidArgument', error: error.message}];
+    yield* follow(others);
+  }
+}
+
 // stream follows the current page. It returns when the viewer's rights have changed, and throws when the connection ends.
 async function stream(stop) {
   const silent = new AbortController(), signal = AbortSignal.any([stop, silent.signal]);
@@ -99,8 +114,8 @@ async function stream(stop) {
     state.session = session;
     $('#refused').hidden = true;
     query.set('brief', 1);
-    query.set('views', [...new Set(['health', 'nodes', page.forAdmins && !session.admin ? 'nodes' : page.view, ...page.also ?? []])]);
-    for await (const [name, data] of events(query, signal, heard)) {
+    const own = page.forAdmins && !session.admin ? [] : [page.view];
+    for await (const [name, data] of pageEvents(query, own, ['health', 'nodes', ...page.also ?? []], signal, heard)) {
       if (name === 'end') return clear();
       if (name === 'ping') continue;
       state.lost = '';
@@ -134,7 +149,7 @@ async function followDetail(signal) {
   for (const id = openID(); id && !signal.aborted; await sleep(state.session ? detailMs : 200)) {
     if (!maySee(id) || state.detail?.final) continue; // each denial would be another line in the audit log
     const detail = await get(detailPath(id), signal)
-      .catch(error => ({code: 'failed', error: error.message, final: error.status === 400 || error.status === 403}));
+      .catch(error => ({code: error.status === 400 ? 'InvalidArgument' : 'failed', error: error.message, final: error.status === 400 || error.status === 403}));
     if (signal.aborted) return;
     if (maySee(id)) state.detail = detail;
     refresh();
@@ -153,6 +168,7 @@ function restart(loop) {
 let shownPath, shownID;
 
 function navigate() {
+  shownHash = location.hash;
   $('#dialog').close();
   $('#tip').hidden = true;
   if (shownPath !== pagePath()) {
@@ -207,7 +223,8 @@ addEventListener('click', event => {
   } else if (target.dataset.json && sessionStorage.token) {
     event.preventDefault();
     download(target.dataset.json);
-  } else clickMap(event);
+  } else if (target.id === 'heat') clickHeat(event);
+  else clickMap(event);
 });
 
 $('#sign-in').onsubmit = event => {

@@ -1,9 +1,9 @@
 // The map: a card for each node, and on its canvas a cell for each replica, in key order.
 
-import {$, badge, bytes, card, colour, count, h, href, labels, lightScheme, link, loaded, nodeTitle, plural, range, rate, requestRate, requests, route, shardFigures, shardSize, showTip, table} from './dom.js';
+import {$, badge, bytes, card, colour, count, h, href, labels, lastLoaded, lightScheme, link, nodeTitle, outdated, plural, range, rate, requestRate, requests, route, shardFigures, shardSize, showTip, table} from './dom.js';
 import {eventList} from './eventlog.js';
 import {drawCharts, requestsCard} from './requests.js';
-import {hasReported, isDown, state, trouble} from './state.js';
+import {hasReported, isDown, isStale, liveVoters, state, trouble, troubles} from './state.js';
 
 // Each state has a colour for a leader and one for a follower.
 const onDark = {
@@ -11,6 +11,7 @@ const onDark = {
   hot: ['#d68cf5', '#5b3d75'],
   'replica down': ['#e0ac4c', '#5f4c28'],
   'no leader': ['#ee706d', '#a33d3f'],
+  'no quorum': ['#ee706d', '#a33d3f'],
   down: ['#2a303a', '#2a303a'],
 };
 const onLight = {
@@ -18,16 +19,18 @@ const onLight = {
   hot: ['#9236b8', '#e5c9f1'],
   'replica down': ['#9c6a08', '#f1dcae'],
   'no leader': ['#c42f2b', '#f0a3a1'],
+  'no quorum': ['#c42f2b', '#f0a3a1'],
   down: ['#e1e5eb', '#e1e5eb'],
 };
 const colours = () => lightScheme.matches ? onLight : onDark;
-const maxEffects = 60, maxCards = 12;
+const maxEffects = 60, maxCards = 12, maxTroubled = 8;
 
 let grids = new Map(); // by node: {canvas, shards, columns, width, height, gap}
 let hovered = 0;
 
 export function nodeBadges(node) {
-  if (state.lost || state.views.nodes?.code) return badge('dim', 'unknown');
+  if (state.lost) return badge('dim', 'unknown');
+  if (isStale('nodes')) return state.views.health?.checks && isDown(node.node_id) ? badge('bad', 'no response') : badge('dim', 'unknown');
   return [
     badge(node.alive ? 'good' : 'bad', node.alive ? 'up' : 'down'),
     node.unhealthy && badge('warn', 'unhealthy'),
@@ -95,30 +98,44 @@ function figures(top) {
 function legend() {
   const swatch = (text, fill, kind = '') => h('span.swatch' + kind, {style: '--colour: ' + fill}, text);
   return h('span.row.end.dim.small', swatch('leader', colours().quiet[0]), swatch('follower', colours().quiet[1]),
-    swatch('learner', colours().quiet[0], '.hollow'), ['hot', 'replica down', 'no leader'].map(name => swatch(name, colours()[name][0])));
+    swatch('learner', colours().quiet[0], '.hollow'), ['hot', 'replica down'].map(name => swatch(name, colours()[name][0])),
+    swatch('no leader or quorum', colours()['no leader'][0]));
+}
+
+export const troubleBadge = shard => trouble(shard) && badge(trouble(shard) === 'replica down' ? 'warn' : 'bad', trouble(shard));
+
+function troubleCard() {
+  const groups = Map.groupBy(state.shards.values(), trouble), ill = troubles.flatMap(name => groups.get(name) ?? []);
+  if (!ill.length) return null;
+  const list = table(['Shard', 'State', 'Voters up', 'Keys'], ill.slice(0, maxTroubled).map(s => {
+    const {up, all} = liveVoters(s);
+    return [link('s' + s.shard_id), troubleBadge(s), h('span.nowrap', `${up} of ${all}`), range(s)];
+  }));
+  return h('section.card.stack', {id: 'trouble'},
+    h('div.row', h('h2', `${plural(ill.length, 'shard')} in trouble`),
+      h('span.dim', troubles.filter(name => groups.has(name)).map(name => `${name}: ${count(groups.get(name).length)}`).join(' · '))),
+    isStale('shards') ? [outdated(state.views.shards, list), h('p.dim.small', 'These are the last known replicas, compared with the nodes that respond now.')] : list);
 }
 
 export function mapPage() {
-  const ill = [...state.shards.values()].filter(trouble).sort((a, b) => trouble(a).localeCompare(trouble(b)));
   const shown = shownNodes(), large = state.nodes.size > maxCards;
   return [
-    loaded(state.views.nodes, figures),
+    lastLoaded(state.views.nodes, figures),
+    troubleCard(),
     large && zonesCard(),
     !large && requestsCard(),
-    (!large || shown.length > 0) && h('div.row', h('h2', 'Replicas by node'), loaded(state.views.shards, page => [
+    (!large || shown.length > 0) && h('div.row', h('h2', 'Replicas by node'), lastLoaded(state.views.shards, page => [
       page.busiest && h('span.dim', 'Showing up to 1,000 of the busiest shards. Only admins may list all shards.'),
       route().after && h('a', {href: href({after: ''})}, 'First shards'),
       page.next && h('a', {href: href({after: page.next})}, `Shards after these ${count(state.shards.size)}`),
     ]), legend()),
-    h('div.nodes' + (state.views.nodes?.code || state.views.shards?.code ? '.stale' : ''), shown.map(nodeCard)),
+    h('div.nodes' + (isStale('nodes') || isStale('shards') ? '.stale' : ''), shown.map(nodeCard)),
     large && requestsCard(),
     h('div.columns',
       h('section.card.stack', h('div.row', h('h2', 'Latest events'), h('a.end.small', {href: href({page: 'events'})}, 'All events')),
-        h('div', {id: 'activity'}, loaded(state.views.eventlog, eventList))),
-      card('Busiest shards', loaded(state.views.nodes, top => table(['Shard', 'Req/s', 'Size', 'Keys'],
-        top.shards.map(s => [link('s' + s.shard_id), requestRate(s.load), shardSize(s), range(s)])))),
-      ill.length > 0 && card(`${plural(ill.length, 'shard')} in trouble`, table(['Shard', 'State', 'Keys'],
-        ill.slice(0, 8).map(s => [link('s' + s.shard_id), badge('warn', trouble(s)), range(s)])))),
+        h('div', {id: 'activity'}, lastLoaded(state.views.eventlog, eventList))),
+      card('Busiest shards', lastLoaded(state.views.nodes, top => table(['Shard', 'Req/s', 'Size', 'Keys'],
+        top.shards.map(s => [link('s' + s.shard_id), requestRate(s.load), shardSize(s), range(s)]))))),
   ];
 }
 

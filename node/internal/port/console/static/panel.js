@@ -3,8 +3,8 @@
 import {actionButton} from './actions.js';
 import {badge, bytes, clock, count, duration, h, href, labels, link, linked, loaded, nodeTitle, range, shardFigures, table} from './dom.js';
 import {checkTable} from './health.js';
-import {nodeBadges} from './map.js';
-import {hasReported, isDown, state, trouble} from './state.js';
+import {nodeBadges, troubleBadge} from './map.js';
+import {hasReported, isDown, state} from './state.js';
 
 const heading = (title, ...more) => h('div.row', h('h1', title), more, h('a.end', {href: href({open: ''})}, 'Close'));
 const buttons = (names, args) => [h('h3', 'Actions'), h('div.actions', names.map(name => actionButton(name, args)))];
@@ -41,7 +41,7 @@ const replicaTable = ({replicas}) => table(['Node', 'Role', 'Applied', 'State'],
 function shardPanel(id, number) {
   const row = state.shards.get(number), shard = row ?? state.detail?.describe?.shard;
   return [
-    heading('Shard ' + id, row && trouble(row) && badge('warn', trouble(row))),
+    heading('Shard ' + id, row && troubleBadge(row)),
     shard && h('p', range(shard), row && h('span.dim', ' · ' + shardFigures(row))),
     forAdmins(detail => [
       why(id, detail.why),

@@ -2,7 +2,7 @@
 
 const empty = () => ({
   session: null,
-  views: {},         // the last event of each view
+  views: {},         // the last event of each view; in an outage also the last content, and since when it lasts
   nodes: new Map(),  // by id, without removed ones; it outlasts an error of its view
   shards: new Map(), // by id, in key order; likewise
   effects: [],       // {shard, from, to} that the map has not shown yet
@@ -13,17 +13,49 @@ const empty = () => ({
 export const state = empty();
 export const forget = () => Object.assign(state, empty());
 
-export const isDown = id => state.nodes.size > 0 && !state.nodes.get(id)?.alive;
+// isStale says that a view has failed, so that the page shows at most what it knew before.
+export const isStale = name => Boolean(state.views[name]?.code);
+
+const failsToAnswer = where => state.views.health?.silent?.has(where);
+export const lacksMetaLeader = () => failsToAnswer('cluster');
+
+// The list of nodes comes from the meta leader. Without one, the checks still say which nodes respond.
+export function isDown(id) {
+  if (isStale('nodes') && state.views.health?.checks) return failsToAnswer('n' + id);
+  return state.nodes.size > 0 && !state.nodes.get(id)?.alive;
+}
 
 // A new meta leader knows nothing about a node until that reports, even if it responds.
 export const hasReported = node => Boolean(node.versions || node.disk_bytes || node.disk_free_bytes);
 
-// trouble says what is wrong with a shard, '' if nothing is.
-export const trouble = shard => !shard.leader || isDown(shard.leader) ? 'no leader' : shard.nodes.some(isDown) ? 'replica down' : '';
+// liveVoters counts the voters of a shard. During a membership change, it counts those of the configuration that is worse off.
+export function liveVoters({nodes, learners = [], incoming = [], outgoing = []}) {
+  const [older, newer] = [incoming, outgoing].map(others => {
+    const voters = nodes.filter(n => !learners.includes(n) && !others.includes(n));
+    return {up: voters.filter(n => !isDown(n)).length, all: voters.length};
+  });
+  return 2 * older.up - older.all <= 2 * newer.up - newer.all ? older : newer;
+}
+
+// troubles has what may be wrong with a shard, the worst first.
+export const troubles = ['no quorum', 'no leader', 'replica down'];
+
+// trouble says what is wrong with a shard, '' if nothing is. An outdated row says nothing about the leader.
+export function trouble(shard) {
+  const lacksLeader = !isStale('shards') && (!shard.leader || isDown(shard.leader));
+  if (!shard.nodes.some(isDown)) return lacksLeader ? 'no leader' : '';
+  const {up, all} = liveVoters(shard);
+  return 2 * up <= all ? 'no quorum' : lacksLeader ? 'no leader' : 'replica down';
+}
+
+// An outage passes, unlike a denial or a bad parameter.
+export const isOutage = view => ['Unavailable', 'DeadlineExceeded'].includes(view.code);
 
 export function receive(name, data) {
-  state.views[name] = data;
+  const before = state.views[name];
+  state.views[name] = isOutage(data) ? {...data, last: before?.code ? before.last : before, since: before?.since ?? Date.now()} : data;
   if (data.code) return;
+  if (name === 'health') data.silent = new Set(data.checks.filter(c => c.name === 'answers' && !c.ok).map(c => c.where));
   if (name === 'nodes') state.nodes = new Map(data.nodes.filter(n => n.commission !== 'removed').map(n => [n.node_id, n]));
   if (name === 'shards') receiveShards(data);
 }
