@@ -31,7 +31,7 @@ func bankWorkload(versioned bool) clientSet {
 		work:     []string{"bank: transfer", "bank: view by gets", "bank: view by scan", "bank: snapshot"},
 	}
 	if versioned {
-		w.clients, w.work = append(w.clients, auditBankPlainly), append(w.work, "bank: multi-get", "bank: scan")
+		w.clients, w.work = append(w.clients, auditBankPlainly, countBank), append(w.work, "bank: multi-get", "bank: scan", "bank: count in a view")
 	}
 	return w
 }

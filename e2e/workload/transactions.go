@@ -36,7 +36,7 @@ type Transactions struct {
 	Pace Pacer
 	// ClockError bounds how far the wall clock of any node is from that of the clients.
 	ClockError time.Duration
-	// Versioned adds Begin and BeginAt, and checks versions and the runs that Update and View discard.
+	// Versioned adds Begin, BeginAt and Count, and checks versions and the runs that Update and View discard.
 	Versioned bool
 	// Stamped adds a log with stamped keys.
 	Stamped bool
