@@ -240,7 +240,7 @@ paths:
         - name: parts
           in: query
           description: The number of parts of about equal size. A range with few rows has fewer.
-          schema: {type: integer, minimum: 1, maximum: 1000, default: 1}
+          schema: {type: integer, minimum: 1, maximum: 256, default: 1}
         - $ref: "#/components/parameters/priority"
       responses:
         "200":

@@ -88,7 +88,7 @@ func (tx *Txn) count(span wire.Span) (Count, error) {
 				keys = append(keys, w.Key)
 			}
 		}
-		stored, err := tx.getStored(keys)
+		stored, err := tx.getCounted(keys)
 		if err != nil {
 			return Count{}, err
 		}
@@ -106,6 +106,14 @@ func (tx *Txn) count(span wire.Span) (Count, error) {
 		}
 	}
 	return count, nil
+}
+
+// getCounted is getStored for keys in a range that the transaction has counted. The commit checks them with that range.
+func (tx *Txn) getCounted(keys [][]byte) ([]Value, error) {
+	if tx.tracker == nil {
+		return tx.state.get(tx.ctx, keys)
+	}
+	return valuesOf(tx.tracker.GetCovered(tx.ctx, keys))
 }
 
 // Count returns the number and size of the snapshot's rows in r. It fails like Scan.
@@ -151,7 +159,7 @@ func (r *Range) Estimate(ctx context.Context) (int64, error) {
 	return int64(size), err
 }
 
-// Divide returns n consecutive Ranges that cover r, and have about the same Estimate. n must be 1 to 1,000. It returns fewer if r has
+// Divide returns n consecutive Ranges that cover r, and have about the same Estimate. n must be 1 to 256. It returns fewer if r has
 // too few rows, but at least one. To read the parts in one state, use BeginAt.
 func (r *Range) Divide(ctx context.Context, n int) ([]*Range, error) {
 	_, keys, err := r.estimate(ctx, "divide", n)

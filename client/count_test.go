@@ -129,6 +129,42 @@ func TestAUnaryCountContinuesInItsState(t *testing.T) {
 	})
 }
 
+func TestATrackedCountEndsBeforeItsTokenIsFull(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var splits [][]byte
+		for i := range 140 {
+			splits = append(splits, append(numbered(i), bytes.Repeat([]byte("x"), 4000)...))
+		}
+		c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits(splits...))
+		putNumbered(t, c.Client(t), 140, 0)
+		kv, req := unaryClient(t, c), &pb.CountRequest{Start: []byte("k/"), End: []byte("k0"), Read: &pb.ReadOptions{Track: true}}
+		var rows uint64
+		for len(req.Start) > 0 {
+			resp := succeeds(kv.Count(t.Context(), req))(t)
+			rows, req.Start, req.Read.StateToken = rows+resp.Rows, resp.Next, resp.StateToken
+		}
+		if rows != 140 {
+			t.Errorf("got %d rows", rows)
+		}
+	})
+}
+
+// The keys take more than half of a transaction, so they must not count as reads too.
+func TestACountAddsNoReadsForTheKeysThatItsTransactionWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const keys = 1400
+		db := clienttest.Start(t, clienttest.WithNodes(1)).Client(t)
+		tx := succeeds(db.Begin(t.Context()))(t)
+		defer tx.Rollback()
+		for i := range keys {
+			testutil.Must(t, tx.Put(append(numbered(i), make([]byte, 4000)...), nil))
+		}
+		if got := succeeds(tx.Count(db.All()))(t); got.Rows != keys {
+			t.Errorf("got %v", got)
+		}
+	})
+}
+
 func numbersBelow(n int) (numbers []int) {
 	for i := range n {
 		numbers = append(numbers, i)
@@ -276,7 +312,7 @@ func TestDivideCoversItsRangeWhateverTheRows(t *testing.T) {
 				}
 			}
 		}
-		for _, n := range []int{-1, 0, 1001} {
+		for _, n := range []int{-1, 0, 257} {
 			if _, err := db.All().Divide(ctx, n); !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("%d parts: got %v", n, err)
 			}

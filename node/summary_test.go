@@ -44,6 +44,27 @@ func TestAnEstimateShowsNothingOutsideTheGrants(t *testing.T) {
 	})
 }
 
+func TestCountsAndEstimatesYieldAsLongScansDo(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, ctx := startGuarded(t), testContext(t)
+		putScannedRows(c.proc)
+		before := scanCosts(c.proc)
+		testutil.Result(c.user.db.Prefix([]byte("row/")).Estimate(ctx))(t)
+		if after := scanCosts(c.proc); after["long"] <= before["long"] || after["short"] != before["short"] {
+			t.Errorf("an estimate has changed the costs of the classes from %v to %v", before, after)
+		}
+
+		// The queue makes a page yield by lowering its size.
+		span := wire.UserSpan([]byte("row/"), []byte("row0"))
+		for size, wantMore := range map[uint32]bool{0: false, 200: true} {
+			op := wire.Op{Code: wire.OpScan, Summary: wire.OpCount, Key: span.Start, Value: span.End, Arg: wire.ScanArg(0, size)}
+			if resp := testutil.Result(c.user.send(ctx, op))(t); (resp.Flags&wire.FlagMore != 0) != wantMore {
+				t.Errorf("a count with the size %d has returned %+v", size, resp)
+			}
+		}
+	})
+}
+
 func TestCountsAndEstimatesWaitForTheUpgrade(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := newProc(t, "p")

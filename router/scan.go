@@ -43,8 +43,15 @@ type ScanOptions struct {
 // Cutoff ends a scan, without an error, after the first page that arrives at or after a time.
 type Cutoff struct {
 	At time.Time
+	// Pages also ends it after so many pages, if it is above 0. The scan counts it down.
+	Pages int
 	// Left is set if the scan ends early. It is the start of the rest of the range or, in reverse, its end.
 	Left []byte
+}
+
+func (c *Cutoff) endsAfterPage() bool {
+	c.Pages--
+	return c.Pages == 0 || !time.Now().Before(c.At)
 }
 
 type scanOwnerKey struct{}
@@ -180,7 +187,7 @@ func (c *cursor) fetch(ctx context.Context) (p page, err error) {
 	default:
 		p, err = c.fetchAhead(ctx)
 	}
-	if cutoff := c.o.Cutoff; err == nil && cutoff != nil && !p.last && !time.Now().Before(cutoff.At) {
+	if cutoff := c.o.Cutoff; err == nil && cutoff != nil && !p.last && cutoff.endsAfterPage() {
 		cutoff.Left, p.last = p.at, true
 	}
 	return p, err

@@ -32,8 +32,8 @@ func explainOldNode(req *request) error {
 }
 
 const (
-	// MaxParts is the most parts of an estimate. So many of the longest keys fit into a message of 4 MiB.
-	MaxParts = 1000
+	// MaxParts is the most parts of an estimate. It bounds the work and memory of one call, since each part takes about ten samples.
+	MaxParts = 256
 	// runsPerPart says how fine an estimate gets: no run is left with more doubt than this fraction of a part.
 	runsPerPart = 8
 	// estimateRounds ends the refinement of a range that keeps changing.

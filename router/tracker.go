@@ -119,6 +119,15 @@ func (t *Tracker) Get(ctx context.Context, keys [][]byte) (responses []wire.Resp
 	return responses, err
 }
 
+// GetCovered is Get for keys within a span that the Tracker has already scanned, so it records nothing.
+func (t *Tracker) GetCovered(ctx context.Context, keys [][]byte) (responses []wire.Response, err error) {
+	err = t.read(ctx, func(w when) (reads ReadSet, err error) {
+		responses, err = t.r.getTracked(ctx, keys, w, &reads)
+		return reads, err
+	}, func(ReadSet) {})
+	return responses, err
+}
+
 // Scan reads a span as ScanTracked does. It may fail like Get.
 func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
 	return t.r.scanTracked(span, o, &t.Reads, &t.mu, func(c *cursor, add func(page, Read)) error {

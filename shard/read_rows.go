@@ -183,7 +183,7 @@ func (s *Store) find(r *replica, op *wire.Op, epoch uint64, f *found) (refusal w
 		gate.Opened()
 		f.out, f.err = out, err
 		f.endRow(op, h, s.clock)
-	} else if it, err := s.engine.NewPage(op.Key, op.Value, op.Flags&wire.FlagReverse != 0, s.cfg.ScanWork); err != nil {
+	} else if it, err := s.engine.NewPage(op.Key, op.Value, op.Flags&wire.FlagReverse != 0, s.pageWork(op)); err != nil {
 		return textResponse(wire.Failed, "open view: "+err.Error()), false
 	} else {
 		gate.Opened()
@@ -325,7 +325,7 @@ func (s *Store) readHistory(op *wire.Op, version uint64, f *found) bool {
 	if op.Key[0] == base.SpaceSystem { // the pins have these rows, but the window lacks their changes
 		return false
 	}
-	work := s.cfg.ScanWork
+	work := s.pageWork(op)
 	if op.Code == wire.OpGet {
 		work = engine.Work{Keys: math.MaxInt}
 	}

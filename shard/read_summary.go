@@ -2,6 +2,7 @@ package shard
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -20,6 +21,24 @@ func (s *Store) refuseSummary(op *wire.Op) (_ wire.Response, refused bool) {
 	}
 	return textResponse(wire.Invalid, fmt.Sprintf("%s needs cluster version %s: upgrade all nodes, and run `shardctl upgrade finalize`",
 		op.Summary, clusterversion.V9)), true
+}
+
+// fullSummary is the size of a page from which on a count or estimate may do all the work of a page. It is the router's default.
+const fullSummary = 256 << 10
+
+// shrunk returns the part of some work that a scan may do. Scans yield to other requests by reading smaller pages. The page of a count or
+// estimate is small anyway, so its size bounds its work instead.
+func shrunk[N int | time.Duration](op *wire.Op, work N) N {
+	_, size := wire.SplitScanArg(op.Arg)
+	if op.Summary == 0 || size == 0 || size >= fullSummary || work <= 0 {
+		return work
+	}
+	return max(N(float64(work)*float64(size)/fullSummary), 1)
+}
+
+// pageWork bounds the work for one page of a scan.
+func (s *Store) pageWork(op *wire.Op) engine.Work {
+	return engine.Work{Keys: shrunk(op, s.cfg.ScanWork.Keys), Time: shrunk(op, s.cfg.ScanWork.Time)}
 }
 
 // talliesOf is rowsOf for a count. Mostly the limit of its work ends the page.
@@ -113,8 +132,9 @@ func (s *Store) estimate(r *replica, op *wire.Op, epoch uint64) wire.Response {
 		return refusal
 	}
 	restoring := r.restoring.Load()
-	samples, _ := wire.SplitScanArg(op.Arg)
-	runs, last, err := s.engine.Estimate(op.Key, op.Value, int(min(max(samples, 1), wire.MaxSamples)), s.cfg.ScanWork)
+	asked, _ := wire.SplitScanArg(op.Arg)
+	samples := max(shrunk(op, int(min(asked, wire.MaxSamples))), 2) // one sample would not halve a gap
+	runs, last, err := s.engine.Estimate(op.Key, op.Value, samples, s.pageWork(op))
 	if refusal, ok := r.checkView(op, epoch, err); !ok {
 		return refusal
 	}

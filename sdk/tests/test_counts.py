@@ -68,6 +68,6 @@ def test_an_estimate_divides_a_range(db: Any, other: shardd.DB) -> None:
     parts = db.divide(8)
     assert [part.count().rows for part in parts] == [2] * 8
     assert [part.start for part in parts] + [None] == [b""] + [part.end for part in parts]
-    for wrong in (0, 1001):
+    for wrong in (0, 257):
         with pytest.raises(shardd.InvalidError):
             keys.divide(wrong)

@@ -2059,7 +2059,7 @@ type EstimateRequest struct {
 	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	// Exclusive. Empty means the end of the key space.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
-	// The number of parts, at most 1000. 0 means 1.
+	// The number of parts, at most 256. 0 means 1.
 	Parts         uint32 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -94,7 +94,7 @@ type KVServiceClient interface {
 	// response has at most 4 MiB.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 	// Count returns the number and size of the rows that Scan would return. The nodes read all these rows, but send only sums. A
-	// call ends after 5 s, or half the time to its deadline. If the response has next, continue as with Scan, and add the results.
+	// call may end early, as after 5 s. If the response has next, continue as with Scan, and add the results.
 	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error)
 	// Estimate returns the approximate size of [start, end), and keys that divide it into parts of about equal size. Its cost follows
 	// the number of shards and parts, and not that of rows. The caller needs read permission for the whole range.
@@ -302,7 +302,7 @@ type KVServiceServer interface {
 	// response has at most 4 MiB.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	// Count returns the number and size of the rows that Scan would return. The nodes read all these rows, but send only sums. A
-	// call ends after 5 s, or half the time to its deadline. If the response has next, continue as with Scan, and add the results.
+	// call may end early, as after 5 s. If the response has next, continue as with Scan, and add the results.
 	Count(context.Context, *CountRequest) (*CountResponse, error)
 	// Estimate returns the approximate size of [start, end), and keys that divide it into parts of about equal size. Its cost follows
 	// the number of shards and parts, and not that of rows. The caller needs read permission for the whole range.

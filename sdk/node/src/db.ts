@@ -65,7 +65,7 @@ export interface ConnectOptions {
   token?: string | (() => string | Promise<string>) | undefined;
 }
 
-const MAX_PARTS = 1000;
+const MAX_PARTS = 256;
 const READ_OPTIONS = ["atFollower", "staleMs", ...CALL_OPTIONS];
 const BEGIN_OPTIONS = ["at", ...CALL_OPTIONS];
 const TTL_OPTIONS = ["ttlMs", ...CALL_OPTIONS];

@@ -50,6 +50,9 @@ func pageOf(store *shard.Store, op *wire.Op, timeout time.Duration) scanqueue.Pa
 	if d, ok := store.Descriptor(op.Shard); ok && d != nil {
 		p.Wide = bytes.Equal(op.Key, d.Start) && bytes.Equal(op.Value, d.End)
 	}
+	if op.Summary == wire.OpEstimate { // its limit counts samples, and no page begins where another has ended
+		p.Limit, p.Wide = 0, true
+	}
 	return p
 }
 

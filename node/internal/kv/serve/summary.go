@@ -5,9 +5,14 @@ import (
 	"context"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
+
+// trackedPages is how many pages always fit into a read token. Each has two bounds and the key of an expiry guard. A count has no limit
+// on rows that would end it in time.
+const trackedPages = scanTokenBytes / (3*base.MaxKeySize + 128)
 
 // Count implements KVService.
 func (k *kvService) Count(ctx context.Context, req *pb.CountRequest) (*pb.CountResponse, error) {
@@ -32,6 +37,7 @@ func (k *kvService) Count(ctx context.Context, req *pb.CountRequest) (*pb.CountR
 	var sum wire.Tally
 	resp := &pb.CountResponse{}
 	if req.Read.GetTrack() {
+		o.Cutoff.Pages = trackedPages
 		err = trackOneState(ctx, m.Router, lo, hi, o, func(o router.ScanOptions) (err error) {
 			var reads router.ReadSet
 			if sum, err = router.Sum(m.Router.ScanTracked(ctx, lo, hi, o, &reads)); err != nil {

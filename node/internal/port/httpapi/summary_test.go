@@ -14,6 +14,6 @@ func TestCountsAndEstimates(t *testing.T) {
 		s.do("GET /v1/estimate?prefix=a/&parts=8", "").want(200, `{"bytes":24,"keys":[{"key":"a/2"},{"key_base64":"YS//"}]}`)
 		s.do("GET /v1/count?start=b&end=a", "").want(400, "not less than its end")
 		s.do("GET /v1/estimate?parts=0", "").want(400, "at least 1")
-		s.do("GET /v1/estimate?parts=1001", "").want(400, "at most 1000")
+		s.do("GET /v1/estimate?parts=257", "").want(400, "at most 256")
 	})
 }

@@ -39,7 +39,7 @@ from .transaction import Batch, Transaction, committed, update
 
 T = TypeVar("T")
 
-_MAX_PARTS = 1000
+_MAX_PARTS = 256
 
 
 class Range(Keys):
