@@ -607,6 +607,7 @@ components:
         | `put`, `append`, `put-if-greater` | `key`, `value`, optional `ttl` |
         | `add`, `max`, `min` | `key`, `number`, optional `ttl` |
         | `put-stamped` | `prefix`, `value`, optional `ttl`. The key is the prefix and a stamp that grows with the order of commits |
+        | `index-stamped` | `key`, optional `ttl`. The value is the key of the last `put-stamped` before it |
         | `touch` | `key`, `ttl` |
         | `del-prefix` | `prefix` |
         | `del-range` | `start`, `end` |
@@ -615,7 +616,7 @@ components:
       properties:
         op:
           type: string
-          enum: [if-absent, if-present, if-version, if-value, put, put-stamped, del, del-prefix, del-range, add, max, min, append, put-if-greater, touch]
+          enum: [if-absent, if-present, if-version, if-value, put, put-stamped, index-stamped, del, del-prefix, del-range, add, max, min, append, put-if-greater, touch]
         key: {type: string}
         key_base64: {type: string, format: byte}
         value: {type: string}

@@ -87,7 +87,8 @@ func (b *Batch) append(s *wire.Sub) *Batch {
 
 // Batch runs the steps of b atomically and in order, and returns the version of the rows that it wrote. The keys may be in up to
 // 1,024 shards. If a condition does not hold, Batch writes nothing and fails with ErrConflict. If conditions fail in several
-// shards, the ConflictError may name any one of those conditions.
+// shards, the ConflictError may name any one of those conditions. Concurrent batches that add to one key may commit together, and then
+// have the same version, unless a step has ReturnVersion.
 func (r *Range) Batch(ctx context.Context, b *Batch) (version uint64, err error) {
 	resp, err := r.run(ctx, "batch", nil, b)
 	return resp.Arg, err
@@ -122,6 +123,7 @@ func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none 
 		o.Value = withNewSuffixes(b.steps)
 		o.Key = wire.KeyOfStep(o.Value, 0)
 	}
+	o.SharesVersion = b.versions == nil && wire.CounterOf(b.steps) != nil
 	if b.returnValue {
 		o.Flags = wire.FlagReturnValue
 	}

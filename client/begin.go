@@ -13,7 +13,7 @@ import (
 // Transaction is a transaction that its caller ends, as in TiKV and FoundationDB. It reads any amount at one version, and may then
 // commit, with the limits of Update. Other writers do not make its reads fail: a conflict shows at Commit.
 //
-// It holds no lock before its Commit, so faster writers can starve it. The nodes keep the rows that are replaced meanwhile, until it
+// Faster writers can make it lose every time, unless it reads with Lock. The nodes keep the rows that are replaced meanwhile, until it
 // ends or is garbage collected. A read of such a row fails with ErrSnapshotLost if no node still has it, for example because all
 // have restarted, or have not heard from the client for a minute. The error names the cause.
 // Txn says which methods are safe for concurrent use.
@@ -100,7 +100,7 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 				return opError(op, t.scope.lo, err)
 			}
 		}
-		done, err = t.commit(steps, &router.Claim{}, nil)
+		done, err = t.commit(steps, nil)
 	} else {
 		done, err = t.finishReading(nil)
 		remedy += ", or end a reader with Rollback"
@@ -111,10 +111,11 @@ func (t *Transaction) Commit(ctx context.Context) (err error) {
 	return err
 }
 
-// Rollback ends the transaction, and discards its writes. After Commit it does nothing, so it can be deferred. Other goroutines may
-// still be reading, and then get ErrInvalid.
+// Rollback ends the transaction, discards its writes and releases its locks. After Commit it does nothing, so it can be deferred. Other
+// goroutines may still be reading, and then get ErrInvalid.
 func (t *Transaction) Rollback() {
 	t.end()
+	t.locks.release()
 	if t.release != nil {
 		t.release()
 	}

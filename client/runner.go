@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// claimAfter is the number of losses after which Update claims its keys. That costs a round in each of their shards.
+	// claimAfter is the number of losses after which Update claims its keys, which means that it locks them unasked. That costs a round in each of their shards.
 	claimAfter = 2
 	// claimTime is how long others wait for a transaction, beyond twice the time that its function has taken before.
 	claimTime = time.Second
@@ -39,15 +39,17 @@ type runner struct {
 	fn       func(*Txn) error
 	writable bool
 
-	writes    bool          // a run has written, so the transaction may claim
-	lost      []byte        // steps on the keys that it would claim
-	took      time.Duration // the last run
-	contended bool          // a run has read a key that other writers were waiting for
-	outlived  bool          // a run has lost its history, so the next one would probably too
-	conflicts int           // runs whose reads have changed
-	changed   []byte        // see Txn
-	reach     reach
-	read      router.ReadSet // by the last run that has recorded its reads
+	writes     bool          // a run has written, so the transaction may claim
+	lost       []byte        // steps on the keys that it would claim
+	took       time.Duration // the last run, without its waits for locks
+	born       uint64        // see router.Locks
+	keysChange bool          // the keys of the last run may not be enough, so a run that claims locks all that it reads
+	contended  bool          // a run has read a key that other writers were waiting for
+	outlived   bool          // a run has lost its history, so the next one would probably too
+	conflicts  int           // runs whose reads have changed
+	changed    []byte        // see Txn
+	reach      reach
+	read       router.ReadSet // by the last run that has recorded its reads
 }
 
 func (u *runner) attempt(ctx context.Context, losses int) (done bool, err error) {
@@ -64,21 +66,23 @@ func (u *runner) attempt(ctx context.Context, losses int) (done bool, err error)
 		tx.tracker = routes.NewTracker()
 		defer tx.tracker.Keep()()
 	}
-	var claim router.Claim
-	hold := claimTime + 2*u.took
+	tx.locks.born = u.born
+	defer func() {
+		tx.locks.release()
+		u.born = tx.locks.born
+	}()
 	deadline, _ := ctx.Deadline()
 	// Nobody is made to wait for a run that will not end in time.
-	if u.writes && (losses >= claimAfter || u.contended) && time.Until(deadline) > u.took {
-		claim = routes.Claim(ctx, 0, u.lost, min(hold, time.Until(deadline)))
-		defer func() { routes.Unclaim(ctx, claim) }()
+	claims := u.writes && (losses >= claimAfter || u.contended) && time.Until(deadline) > u.took
+	if claims {
+		if tx.locks.claim(u.lost, claimTime+2*u.took, u.keysChange); u.keysChange {
+			tx.tracker.Protect = tx.locks.protect
+		}
 	}
-	began := time.Now()
-	result := tx.run(func(tx *Txn) error {
-		defer routes.KeepClaim(ctx, claim, hold)()
-		return u.fn(tx)
-	})
-	u.took = time.Since(began)
-	u.writes = u.writes || tx.needsCommit(nil)
+	began, waited := time.Now(), tx.locks.waited
+	result := tx.run(u.fn)
+	u.took = time.Since(began) - (tx.locks.waited - waited)
+	u.writes = u.writes || tx.needsCommit(nil) || tx.locks.explicit
 	if tx.tracker != nil {
 		u.read = tx.tracker.Reads
 	}
@@ -97,19 +101,23 @@ func (u *runner) attempt(ctx context.Context, losses int) (done bool, err error)
 			return true, err
 		}
 	case tx.tracker == nil, tx.tracker.Conflicts:
-	case tx.contended && !u.contended && losses < claimAfter && time.Until(deadline) > 2*u.took:
+	case tx.contended && !tx.locks.explicit && !u.contended && losses < claimAfter && time.Until(deadline) > 2*u.took:
 		u.contended = true // the commit would wait for the other writers, and then conflict with them
 	default:
-		if done, err := tx.commit(tx.steps(result), &claim, result); done {
+		if done, err := tx.commit(tx.steps(result), result); done {
 			return true, err
 		}
 	}
-	if tx.err == nil {
+	if tx.err == nil || errors.Is(tx.err, errLockedTooLate) {
 		u.conflicts, u.changed = u.conflicts+1, tx.changed
+	}
+	u.keysChange = u.keysChange || claims || tx.locks.explicit
+	if u.lost = nil; tx.locks.explicit { // it may have skipped to a key that the next run will not want
+		return false, nil
 	}
 	u.lost = u.read.Conditions(nil)
 	if len(u.lost) <= base.MaxTxnSize {
-		u.lost = tx.writes.steps(u.lost)
+		u.lost = append(u.lost, router.WithoutSharedWrites(tx.writes.steps(nil))...)
 	}
 	return false, nil
 }

@@ -53,6 +53,31 @@ func (tx *Txn) PutStamped(prefix, value []byte, opts ...WriteOption) error {
 	return tx.checkSize(op, prefix)
 }
 
+// IndexStamped stores under a key the key that the latest PutStamped of the batch gets, so that its row can be found by another name,
+// such as the id of a job. Later steps cannot read or modify that value. The options are as for PutStamped, but for ReturnKey.
+func (b *Batch) IndexStamped(key []byte, opts ...WriteOption) *Batch {
+	s, o := b.stamped.index(key, opts)
+	b.versions = b.versions.join(o.versions)
+	if o.err != nil && b.err == nil {
+		b.err = fmt.Errorf("step %d: %w", b.count, o.err)
+	}
+	return b.add(s.Code, key, s.Value, s.Arg)
+}
+
+// IndexStamped is Batch.IndexStamped for the transaction's latest PutStamped. A later read of the value fails with ErrInvalid.
+func (tx *Txn) IndexStamped(key []byte, opts ...WriteOption) error {
+	const op = "index-stamped"
+	s, o := tx.writes.stamped.index(key, opts)
+	if o.err != nil {
+		return tx.fail(opError(op, key, o.err))
+	}
+	if tx.fail(tx.scope.check(op, key, nil)) == nil && tx.checkWritable(op, key) == nil {
+		tx.writes.replace(keyWrite{Sub: s})
+		tx.committed = tx.committed.join(o.versions)
+	}
+	return tx.checkSize(op, key)
+}
+
 // ReturnKey makes PutStamped store its key in *key when the write commits. After ErrAmbiguous, Outcome.StampedKeys has it.
 func ReturnKey(key *[]byte) WriteOption { return func(o *writeOptions) { o.key = key } }
 
@@ -60,6 +85,7 @@ func ReturnKey(key *[]byte) WriteOption { return func(o *writeOptions) { o.key =
 type stampedPuts struct {
 	suffixes wire.Suffixes
 	sinks    []*[]byte // for each put, the variable of its ReturnKey, or nil
+	last     []byte    // the placeholder of the latest put
 }
 
 // step returns the next put. A mistake is in the err of the options.
@@ -75,6 +101,19 @@ func (p *stampedPuts) step(prefix, value []byte, opts []WriteOption) (wire.Sub, 
 	p.sinks = append(p.sinks, o.key)
 	if o.err == nil {
 		s.Key, o.err = p.suffixes.Placeholder(prefix)
+	}
+	p.last = s.Key
+	return s, o
+}
+
+// index returns a step that stores the key of the latest put. A mistake is in the err of the options.
+func (p *stampedPuts) index(key []byte, opts []WriteOption) (wire.Sub, writeOptions) {
+	s, o := stepOf(wire.OpPut, key, p.last, opts)
+	if s.Code = wire.OpIndexUntil; o.put == wire.OpPutFor && o.arg != 0 {
+		s.Code = wire.OpIndexFor
+	}
+	if o.err == nil {
+		o.err = s.Validate()
 	}
 	return s, o
 }
@@ -94,9 +133,13 @@ func (p *stampedPuts) deliver(steps []byte, version uint64) {
 // withNewSuffixes returns a copy of valid steps for another run. Two runs of a Batch may commit with the same version.
 func withNewSuffixes(steps []byte) []byte {
 	out, suffixes := make([]byte, 0, len(steps)), wire.NewSuffixes(rand.Uint64())
+	var last []byte
 	for _, s := range wire.Steps(steps) {
 		if s.IsStamped() {
 			s.Key, _ = suffixes.Placeholder(wire.WithoutPlaceholder(s.Key)[1:]) // the prefix is valid
+			last = s.Key
+		} else if s.IsIndex() {
+			s.Value = last
 		}
 		out = s.Append(out)
 	}

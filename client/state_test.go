@@ -547,7 +547,7 @@ func TestAdditionsThatReturnTheirVersionsDoNotShareThem(t *testing.T) {
 				ctx, key := within(t, time.Minute), strconv.AppendInt([]byte("k"), int64(i), 10)
 				var err error
 				if i%2 == 0 {
-					versions[i], err = db.All().Batch(ctx, client.NewBatch().Add(highKey(), 1).Put(key, nil))
+					versions[i], err = db.All().Batch(ctx, client.NewBatch().Add(highKey(), 1, client.ReturnVersion(new(uint64))).Put(key, nil))
 				} else {
 					err = db.Update(ctx, func(tx *client.Txn) error {
 						return errors.Join(tx.Add(highKey(), 1, client.ReturnVersion(&versions[i])), tx.Put(key, nil))

@@ -32,8 +32,9 @@ type Txn struct {
 
 	release func()          // ends the renewals of a Begin or Read; idempotent
 	tracker *router.Tracker // records the reads; nil if nothing will check them
-	state   *state          // nil until the version is fixed
-	version uint64          // of the state, or the highest of the rows that were read
+	state   *state          // nil unless the version is fixed
+	locks   *txnLocks
+	version uint64 // of the state, or the highest of the rows that were read
 
 	writes     writeSet
 	conditions []byte // the encoded conditions of IfValue and Touch
@@ -49,7 +50,7 @@ type Txn struct {
 }
 
 func newTxn(ctx context.Context, r *Range, writable bool) *Txn {
-	return &Txn{ctx: ctx, scope: r, writable: writable, mu: new(sync.Mutex)}
+	return &Txn{ctx: ctx, scope: r, writable: writable, locks: &txnLocks{ctx: ctx, db: r.db}, mu: new(sync.Mutex)}
 }
 
 var errTxnOver = fmt.Errorf("the transaction has ended: use it only inside its function, or until Commit or Rollback: %w", ErrInvalid)
@@ -79,7 +80,7 @@ func (tx *Txn) discarded() bool { return tx.retried && endsOnlyTheRun(tx.fail(ni
 
 // endsOnlyTheRun reports whether another run may succeed after the error of a read.
 func endsOnlyTheRun(err error) bool {
-	return errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost)
+	return errors.Is(err, errOutsideSnapshot) || errors.Is(err, ErrSnapshotLost) || errors.Is(err, errLockedTooLate)
 }
 
 // maxIgnored is the number of failed reads after which the function of a discarded run seems to be in an endless loop, such as one that
@@ -147,7 +148,8 @@ func tooLarge(op string, key []byte, size int) error {
 
 // ReadVersion returns the version at which the transaction reads. It sees exactly the writes up to that version, unless it uses Peek or
 // PeekScan, and its own writes get a higher one. After Begin and in a Read, the version is fixed, and at least that of every write to
-// the Range that was acknowledged before. In Update and View it is 0 before the first read, and may rise with each read.
+// the Range that was acknowledged before. In Update and View it is 0 before the first read, and may rise with each read, as it may
+// after a Lock.
 //
 // A version is Unix time in milliseconds, shifted left by 16 bits, plus a counter. That of Begin follows time even if nobody writes.
 // In a run on a Snapshot, it is only the highest version of the rows that were read.
@@ -210,7 +212,10 @@ func (tx *Txn) get(keys [][]byte, stored func([][]byte) ([]Value, error)) ([]Val
 		}
 		key := base.UserKey(k)
 		if own, ok := tx.writes.find(key); ok && !own.blind() && !own.keepsExpiry() {
-			values[i], _ = own.result(Value{}) // only a blind write can fail
+			var err error
+			if values[i], err = own.result(Value{}); err != nil {
+				return nil, tx.fail(opError(op, k, err))
+			}
 		} else {
 			asked, places = append(asked, key), append(places, i)
 		}

@@ -9,7 +9,6 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/router"
 )
 
 // Update runs fn as a transaction over any keys; see Range.Update.
@@ -28,9 +27,10 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 // sees one state of the data, and other writers do not make its reads fail. A run that outlives the nodes' history of rows gets
 // ErrSnapshotLost from a read. Update then discards that run, whatever fn returns, and also if it panics.
 //
-// After two conflicts, or if other writers are already waiting for a key that fn read, a transaction that writes claims its keys
-// and runs fn again. Other writers then wait until it commits, but for at most one second plus twice the duration of the last run.
-// A transaction that writes nothing claims nothing, and may read any amount, like a View.
+// After two conflicts, or if other writers are already waiting for a key that fn read, a transaction that writes locks the keys of its
+// last run, and runs fn again. If that run loses too, later ones lock each key before they read it, so no transaction starves. Other
+// writers wait until it commits, but for at most one second plus twice the duration of the last run. A transaction that writes nothing
+// locks nothing, and may read any amount, like a View.
 //
 // Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
 // ErrConflict. If more writers are waiting for its keys than can finish by then, it may fail earlier with ErrOverloaded. The
@@ -71,17 +71,16 @@ func (tx *Txn) finishReading(result error) (done bool, err error) {
 }
 
 // commit sends the steps of a run. done is false after a conflict.
-func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done bool, err error) {
+func (tx *Txn) commit(steps []byte, result error) (done bool, err error) {
 	if len(steps) > base.MaxTxnSize { // the bound of a page can grow after checkSize has counted it
 		return true, tooLarge(tx.commitName(), nil, len(steps))
 	}
-	// The leader of a counter coordinates, so that it can commit the additions of many transactions together.
-	op := wire.Op{Code: wire.OpBatch, Key: wire.CounterOf(steps), Arg: claim.Owner, Value: steps, At: tx.tracker.Version()}
-	op.SharesVersion = op.Key != nil && tx.committed == nil // a caller may use its version as a unique token
-	if len(tx.tracker.Reads) > 0 && claim.Owner == 0 {
+	op := wire.Op{Code: wire.OpBatch, Value: steps, At: tx.tracker.Version()}
+	op.SharesVersion = tx.committed == nil && wire.CounterOf(steps) != nil // a caller may use its version as a unique token
+	if len(tx.tracker.Reads) > 0 && !tx.locks.started() {
 		tx.scope.db.router.Anchor(&op)
 	}
-	resp, _, err := tx.scope.db.do(tx.ctx, op)
+	resp, err := tx.locks.commit(tx.ctx, op)
 	if err != nil {
 		e := writeError(tx.commitName(), firstWritten(steps), steps, err)
 		e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0
@@ -94,7 +93,6 @@ func (tx *Txn) commit(steps []byte, claim *router.Claim, result error) (done boo
 		}
 		return tx.rejected(steps, f)
 	}
-	claim.Used(steps)
 	if tx.writes.bytes == 0 {
 		resp.Arg = 0
 	}

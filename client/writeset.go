@@ -67,9 +67,9 @@ func (k *keyWrite) expires(stored Value) time.Time {
 		switch {
 		case !s.Modifies():
 			expires = time.Time{}
-		case s.Code == wire.OpPutUntil:
+		case s.Code == wire.OpPutUntil, s.Code == wire.OpIndexUntil:
 			expires = expiresAt(s.Arg)
-		case s.Arg != 0 && (!exists || s.Code == wire.OpPutFor || s.Code == wire.OpTouch):
+		case s.Arg != 0 && (!exists || s.Code == wire.OpPutFor || s.IsIndex() || s.Code == wire.OpTouch):
 			expires = time.UnixMilli(time.Now().UnixMilli() + int64(s.Arg))
 		}
 		exists = true
@@ -79,6 +79,9 @@ func (k *keyWrite) expires(stored Value) time.Time {
 
 // value is result without the expiry.
 func (k *keyWrite) value(stored Value) (_ Value, err error) {
+	if k.IsIndex() {
+		return Value{}, wire.ErrIndexUnknown
+	}
 	if !k.blind() {
 		if k.Code == wire.OpDelete {
 			return Value{}, nil
@@ -138,7 +141,7 @@ func (w *writeSet) point(key []byte) (k keyWrite, ok bool) {
 	return w.points.Get(keyWrite{Sub: wire.Sub{Key: key}})
 }
 
-// set adds a step on one key, and takes ownership of its memory. It fails with a valueError.
+// set adds a step on one key, and takes ownership of its memory. It fails with a valueError or wire.ErrIndexUnknown.
 func (w *writeSet) set(s wire.Sub) error {
 	next := keyWrite{Sub: s}
 	if !next.keepsExpiry() && !next.blind() {
@@ -147,6 +150,8 @@ func (w *writeSet) set(s wire.Sub) error {
 	}
 	switch old, ok := w.find(s.Key); {
 	case !ok:
+	case old.IsIndex():
+		return wire.ErrIndexUnknown
 	case old.Code == wire.OpAppend && s.Code == wire.OpAppend: // or the shard would copy the value once for each
 		if len(old.Value)+len(s.Value) > base.MaxValueSize {
 			return valueError{wire.CauseValueSize}

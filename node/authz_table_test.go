@@ -108,6 +108,7 @@ var asked = map[string]proto.Message{
 	}},
 	pb.KVService_Commit_FullMethodName:      &pb.CommitRequest{Steps: []*pb.BatchStep{putStep("own/k", "")}},
 	pb.KVService_Claim_FullMethodName:       &pb.ClaimRequest{Steps: []*pb.BatchStep{putStep("own/k", "")}, HoldMs: 1},
+	pb.KVService_Lock_FullMethodName:        &pb.LockRequest{Keys: [][]byte{[]byte("own/k")}, NoWait: true, HoldMs: 1},
 	pb.WatchService_Watch_FullMethodName:    &pb.WatchRequest{Start: []byte("own/"), End: []byte("own0")},
 	pb.WatchService_Changes_FullMethodName:  &pb.ChangesRequest{Start: []byte("own/"), End: []byte("own0")},
 	pb.ViewService_OpenView_FullMethodName:  &pb.OpenViewRequest{TtlMs: 1, Ranges: []*pb.ViewRange{{Start: []byte("own/"), End: []byte("own0")}}},

@@ -197,6 +197,8 @@ func TestCallsOnAStreamHaveTheResultsOfUnaryCalls(t *testing.T) {
 			{&pb.BeginRequest{Release: true}, &pb.BeginResponse{}, codes.InvalidArgument},
 			{&pb.CommitRequest{Steps: []*pb.BatchStep{putStep("c", "")}, RequestId: "3"}, &pb.CommitResponse{}, codes.OK},
 			{&pb.ClaimRequest{HoldMs: 9000}, &pb.ClaimResponse{}, codes.InvalidArgument},
+			{&pb.LockRequest{First: &pb.LockRange{Start: []byte("x")}}, &pb.LockResponse{}, codes.OK},
+			{&pb.LockRequest{Claim: []byte("damaged")}, &pb.LockResponse{}, codes.InvalidArgument},
 		} {
 			method := strings.TrimSuffix(string(x.req.ProtoReflect().Descriptor().Name()), "Request")
 			delete(left, method)

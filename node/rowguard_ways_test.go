@@ -228,6 +228,9 @@ func unaryWays() []way {
 			}},
 		{name: pb.KVService_Claim_FullMethodName, uses: keys{"operation claim"}, onRange: true, ignoresNames: true, blind: true,
 			run: claimWay},
+		{name: pb.KVService_Lock_FullMethodName, writes: true, blind: true, run: func(ctx context.Context, c *guardedClient, key, _ []byte) (keys, error) {
+			return errorOnly(c.kv().Lock(ctx, &pb.LockRequest{Keys: [][]byte{key}, HoldMs: 1}))
+		}},
 	}
 }
 
@@ -387,6 +390,9 @@ func stepWays() (out []way) {
 		}
 		if step.Code == wire.OpTouch {
 			step.Arg = uint64(time.Hour.Milliseconds())
+		}
+		if step.IsIndex() {
+			step.Value, _ = new(wire.Suffixes).Placeholder([]byte("log/"))
 		}
 		if step.Validate() != nil {
 			step.Value = wire.Number(1)

@@ -160,7 +160,9 @@ func (m *member) wireRouting() {
 		Directory: m.routes, Sender: m.local, Logger: m.log, Registerer: n.reg, Near: m.routes.Nearness, Tracer: n.tracers.router,
 		Sessions: true, CrossShard: true,
 	})
-	m.batches = txn.New(txn.Config{Node: m.self, Store: m.store, Router: m.router, Clock: m.clock, Logger: m.log, Registerer: n.reg})
+	m.batches = txn.New(txn.Config{
+		Node: m.self, Store: m.store, Router: m.router, Clock: m.clock, Gate: n.gate, Logger: m.log, Registerer: n.reg,
+	})
 	metaKV.Router = m.router
 	m.local.SetCoordinator(m.batches)
 
@@ -175,7 +177,7 @@ func (m *member) storeConfig() shard.Config {
 	return shard.Config{
 		Store: m.self, Incarnation: m.incarnation, Engine: n.eng, Sender: calls, Snapshots: snapshotSender(calls),
 		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: calls,
-		Governor: n.governor, Clock: n.cfg.Clock, Agreed: m.clock, Logger: m.log, Registerer: n.reg,
+		Governor: n.governor, Clock: n.cfg.Clock, Agreed: m.clock, Gate: n.gate, Logger: m.log, Registerer: n.reg,
 
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, NoSleep: s.NoSleep, NoOverlap: s.NoOverlap, NoAdmission: s.NoAdmission,

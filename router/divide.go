@@ -119,6 +119,19 @@ func spread(req *request) {
 	}
 }
 
+// chooseCoordinator routes a batch that may share its commit, and reports whether that has changed its Key. A Transact goes to the leader
+// of its counter, which forms the groups. A Batch records the result of a request id under its Key, so that must be the lowest one (A6).
+func chooseCoordinator(op *wire.Op) (changed bool) {
+	key := op.Key
+	if op.Code == wire.OpTransact {
+		key = wire.CounterOf(op.Value)
+	} else if op.HasRequestID() {
+		key = wire.LowestKey(op.Value)
+	}
+	changed, op.Key = !bytes.Equal(key, op.Key), key
+	return changed
+}
+
 // maxAnchoredBytes bounds the batches that Anchor accepts. A larger one would keep its keys locked during many reads.
 const maxAnchoredBytes = 64 << 10
 

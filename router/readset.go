@@ -233,17 +233,7 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet, n int, afterPart fun
 	if rs = rs.WithoutGuards(); len(rs) <= 1 {
 		return true, nil
 	}
-	repeat := func(w when) (bool, error) {
-		for part := range slices.Chunk(rs, n) {
-			if same, err := r.readAgain(ctx, part, w, 0); !same {
-				return false, err
-			}
-			if err := afterPart(); err != nil {
-				return false, err
-			}
-		}
-		return true, nil
-	}
+	repeat := func(w when) (bool, error) { return r.readAgainInParts(ctx, rs, w, 0, n, afterPart) }
 	same, err := repeat(when{})
 	if again, ok := errors.AsType[errStandby](err); ok { // that moment has to be a state of the source
 		s, err := r.betweenSteps(ctx, append(ReadSet(again), rs...))
@@ -253,6 +243,24 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet, n int, afterPart fun
 		return repeat(s.when())
 	}
 	return same, err
+}
+
+// HoldIn reports whether everything in rs is the same in a later State, whatever has happened in between. The other arguments are as
+// for Unchanged.
+func (r *Router) HoldIn(ctx context.Context, s *State, rs ReadSet, n int, afterPart func() error) (bool, error) {
+	return r.readAgainInParts(ctx, rs.WithoutGuards(), s.when(), math.MaxUint64, n, afterPart)
+}
+
+func (r *Router) readAgainInParts(ctx context.Context, rs ReadSet, w when, known uint64, n int, afterPart func() error) (bool, error) {
+	for part := range slices.Chunk(rs, n) {
+		if same, err := r.readAgain(ctx, part, w, known); !same {
+			return false, err
+		}
+		if err := afterPart(); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
 }
 
 // errStandby ends a repetition of reads in the present, which has met the keys of a standby. It has the reads that were repeated.

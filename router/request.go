@@ -240,7 +240,7 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		req.fail(ErrCrossShard, err)
 		return
 	}
-	if err == nil && !resp.Code.IsResult() && r.handleSession(req, resp) {
+	if err == nil && !resp.Code.IsResult() && r.handleSession(ctx, req, resp) {
 		return
 	}
 	write := req.call.op.Code.IsWrite()
@@ -290,7 +290,9 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		req.slow++
 	}
 	if act == unsure && req.repeatable() && !errors.Is(err, ErrClosed) {
-		act, req.unsure = another, err
+		if act = another; !req.call.op.IsLock() { // a lock writes nothing
+			req.unsure = err
+		}
 	}
 	switch act {
 	case refuse:

@@ -251,6 +251,9 @@ func (r *Router) route(ctx context.Context, req *request) error {
 	switch {
 	case r.cfg.CrossShard && (op.Code == wire.OpBatch || op.Code == wire.OpTransact) && op.Key[0] == base.SpaceUser:
 		spread(req) // if the shard has grown, its leader says so
+		if op.SharesVersion && chooseCoordinator(op) {
+			return r.route(ctx, req)
+		}
 		return nil
 	case (op.Code == wire.OpPrepare || op.Code == wire.OpClaim || op.Code == wire.OpFenced) && outside(op, e.desc) != nil:
 		return errStaleDivision

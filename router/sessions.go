@@ -1,6 +1,7 @@
 package router
 
 import (
+	"context"
 	"errors"
 	"math"
 	"math/bits"
@@ -86,12 +87,22 @@ func (req *request) repeatable() bool {
 	return !op.Code.IsWrite() || op.HasSession() || op.Code.EndsLocks() || op.Code == wire.OpClaim
 }
 
+func isHeld(resp *wire.Response) bool { return resp.Code == wire.Busy && resp.Flags&wire.FlagHeld != 0 }
+
 // handleSession acts on the responses that concern sessions and parts, and reports whether a was one.
-func (r *Router) handleSession(req *request, resp *wire.Response) bool {
+func (r *Router) handleSession(ctx context.Context, req *request, resp *wire.Response) bool {
 	op := &req.call.op
 	switch {
 	case req.barrier:
 		return req.handleBarrier(resp)
+	case isHeld(resp) && req.unsure == nil:
+		req.fail(ErrUnavailable, ErrHeld)
+	case isHeld(resp): // it has to find out what its earlier copy has done, so it keeps its session while it waits for its turn
+		if awaitTurn, ok := ctx.Value(awaitTurnKey{}).(func() error); ok {
+			req.leaveWindow()
+			_ = awaitTurn() // the next attempt decides
+		}
+		return false
 	case op.Code.BetweenNodes() && (resp.Code == wire.Expired || resp.Code == wire.Sealed || resp.Flags&wire.FlagRecorded != 0),
 		op.Code == wire.OpPrepare && resp.Flags&wire.FlagLocked != 0 && op.Flags&wire.FlagNoWait != 0:
 		req.over, req.response = true, *resp // the coordinator decides

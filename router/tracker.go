@@ -3,6 +3,7 @@ package router
 import (
 	"cmp"
 	"context"
+	"errors"
 	"iter"
 	"runtime"
 	"sync"
@@ -24,6 +25,9 @@ type Tracker struct {
 	Reads ReadSet
 	// Conflicts says that the run has read a row which somebody else has replaced or locked since, so its commit is hopeless.
 	Conflicts bool
+	// Protect is called before each read with a step on its keys, if it is not nil. It locks them, so the earlier reads should still
+	// hold, and the Tracker repeats them as often as it has to.
+	Protect func(steps []byte)
 
 	r     *Router
 	given bool // its State is that of a Past, and never changes
@@ -104,12 +108,47 @@ func (t *Tracker) Forget() {
 }
 
 // Get reads keys as GetTracked does. It may also fail like Past.Get.
-func (t *Tracker) Get(ctx context.Context, keys [][]byte) (responses []wire.Response, err error) {
+func (t *Tracker) Get(ctx context.Context, keys [][]byte) ([]wire.Response, error) {
+	if t.Protect != nil {
+		var steps []byte
+		for _, key := range keys {
+			steps = (&wire.Sub{Code: wire.OpCheckVersion, Key: key}).Append(steps)
+		}
+		t.Protect(steps)
+	}
+	return t.get(ctx, keys, false)
+}
+
+// ErrOutdated says that the present rows cannot be read together with the earlier reads of a Tracker, which have changed.
+var ErrOutdated = errors.New("an earlier read has changed")
+
+// GetPresent is Get for the present rows. It moves even the version of a Past, or fails with ErrOutdated. With onlyRows, it does not
+// record absent keys. No other method may run at the same time.
+func (t *Tracker) GetPresent(ctx context.Context, keys [][]byte, onlyRows bool) ([]wire.Response, error) {
+	t.mu.Lock()
+	if t.given {
+		t.given, t.young, t.turn = false, len(t.Reads) > 0, make(chan struct{}, 1)
+	}
+	if t.repeated = 0; !t.state.Standby {
+		t.mode = wire.ReadLatest
+	}
+	t.mu.Unlock()
+	responses, err := t.get(ctx, keys, onlyRows)
+	if err == nil && (t.Conflicts || t.mode != wire.ReadLatest && !t.state.Standby) {
+		return nil, ErrOutdated
+	}
+	return responses, err
+}
+
+func (t *Tracker) get(ctx context.Context, keys [][]byte, onlyRows bool) (responses []wire.Response, err error) {
 	err = t.read(ctx, func(w when) (reads ReadSet, err error) {
 		responses, err = t.r.getTracked(ctx, keys, w, &reads)
 		return reads, err
 	}, func(reads ReadSet) {
 		for _, rd := range reads {
+			if onlyRows && rd.Version == 0 {
+				continue
+			}
 			t.Conflicts = t.Conflicts || (rd.lag == 0 && rd.Version != 0 && t.mode == wire.ReadAt)
 			if v, ok := t.versions[string(rd.Key)]; !t.forgot && (!ok || v != rd.Version) {
 				t.Reads, t.versions[string(rd.Key)] = append(t.Reads, rd), rd.Version
@@ -128,9 +167,23 @@ func (t *Tracker) GetCovered(ctx context.Context, keys [][]byte) (responses []wi
 	return responses, err
 }
 
+// ProtectedRows bounds how far ahead a scan is locked.
+const ProtectedRows = 1000
+
 // Scan reads a span as ScanTracked does. It may fail like Get.
 func (t *Tracker) Scan(ctx context.Context, span wire.Span, o ScanOptions) iter.Seq2[wire.Row, error] {
 	return t.r.scanTracked(span, o, &t.Reads, &t.mu, func(c *cursor, add func(page, Read)) error {
+		if t.Protect != nil {
+			rows := min(c.left, ProtectedRows)
+			if o.Count {
+				rows = 0
+			}
+			step, err := t.r.StepOfScan(ctx, wire.Span{Start: c.lo, End: c.hi}, rows, o.Reverse)
+			if err != nil {
+				return err
+			}
+			t.Protect(step)
+		}
 		before, p := *c, page{}
 		return t.read(ctx, func(w when) (_ ReadSet, err error) {
 			*c = before
@@ -207,7 +260,7 @@ func (t *Tracker) repeatable() (_ ReadSet, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n := len(t.Reads)
-	if t.forgot || t.repeated+n > repeatsPerRead*n {
+	if t.forgot || t.Protect == nil && t.repeated+n > repeatsPerRead*n {
 		return nil, false
 	}
 	t.repeated += n

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/governor"
 	"github.com/shardd/shardd/internal/leadrank"
@@ -206,6 +207,9 @@ type Config struct {
 	// Forgotten is called for a follower on another store that lacks entries which it has acknowledged. That store's
 	// Forget then checks the replica. It must not block.
 	Forgotten func(on base.StoreID, f Forgotten)
+
+	// Gate says which operations all replicas can apply. Leaders refuse the others. If it is nil, all are allowed.
+	Gate *clusterversion.Gate
 }
 
 // Limits bound the memory of each group and of the store, in bytes unless a field says otherwise. A group may always hold one item,

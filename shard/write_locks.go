@@ -58,6 +58,10 @@ func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 		return r.store.busy("store-locks", busyStoreMs), false
 	}
 	own := *req
+	if op.Code == wire.OpClaim && op.Flags != 0 { // the log needs only an entry to wait for, and older replicas do not know the flags
+		bare := wire.Op{Code: op.Code, Req: op.Req, Shard: op.Shard, Version: op.Version, Key: op.Key, Arg: op.Arg}
+		own.Raw = bare.Append(nil)
+	}
 	enqueue := func(w isolation.Waiter, now time.Duration) (wire.Response, bool) {
 		req, op := own, wire.Op{}
 		req.Waiter = w
@@ -65,7 +69,7 @@ func (r *replica) queueWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 		return r.enqueue(&req, &op, now)
 	}
 	return r.isolation.Write(op, isolation.Request{
-		Epoch: req.Version, ID: req.Req, Deadline: req.Deadline, Waiter: req.Waiter, Raw: req.Raw, Enqueue: enqueue,
+		Epoch: req.Version, ID: req.Req, Deadline: req.Deadline, Waiter: req.Waiter, Raw: own.Raw, Enqueue: enqueue,
 	}, now)
 }
 
@@ -235,15 +239,13 @@ func (s *Store) Coordinates(op *wire.Op) (wire.Response, bool) {
 
 // LockWaiter is a request in the queue for the locks of a shard.
 type LockWaiter struct {
-	Op      wire.OpCode
-	Keys    wire.Footprint // must not be changed
-	For     time.Duration  // since it came
-	Granted bool           // it has its turn: a claim that holds, or a Prepare on its way through the log
+	isolation.Place
+	For time.Duration // since it came, or since it got its lock
 }
 
 func (r *replica) lockWaiters() (out []LockWaiter) {
-	r.isolation.Waiters(func(op wire.OpCode, keys wire.Footprint, since time.Duration, granted bool) {
-		out = append(out, LockWaiter{Op: op, Keys: keys, For: r.store.clock.Boot() - since, Granted: granted})
-	})
+	for _, p := range r.isolation.Places() {
+		out = append(out, LockWaiter{Place: p, For: r.store.clock.Boot() - p.Since})
+	}
 	return out
 }

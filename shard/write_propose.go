@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/internal/isolation"
 	"github.com/shardd/shardd/shard/internal/space"
@@ -88,7 +89,7 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 			continue
 		}
 		if resp, ok := r.admit(req, now, admitted); !ok {
-			if resp.Code != wire.OK { // a claim that is given up
+			if !resp.Code.IsResult() { // claims and locks may have their results at once
 				s.metrics.refused(resp.Code)
 			}
 			r.complete(req.Waiter, req.Req, resp)
@@ -123,6 +124,10 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	}
 	if _, intent := req.Waiter.(*Intent); !intent && (op.HasFixedVersion() || op.Code == wire.OpRaise) {
 		return textResponse(wire.Invalid, fmt.Sprintf("%s: only the shard's leader may choose a version", op.Code)), false
+	}
+	if !s.cfg.Gate.Allows(clusterversion.V9) && op.StepOfVersion9() != 0 {
+		return textResponse(wire.Invalid, fmt.Sprintf("the step %s needs cluster version %s: finish the upgrade (see `shardctl upgrade status`)",
+			op.StepOfVersion9(), clusterversion.V9)), false
 	}
 	if !r.serves(&op, req.Version) {
 		return r.mismatchOf(&op), false
@@ -310,6 +315,8 @@ func (w *worker) propose(r *replica) {
 				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.Sealed, Flags: wire.FlagLocked})
 			case !w.admitsIntent(r, req, data[wire.EntryHeaderSize:], st.Term):
 				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.Sealed})
+			case isolation.SkipsLog(req.Waiter, data[wire.EntryHeaderSize:], st.Term):
+				r.complete(req.Waiter, req.Req, wire.Response{Code: wire.OK})
 			default:
 				if p.foreground = p.foreground || req.state.class == foreground; req.state.class == lowPriority {
 					p.lowBytes += int64(len(req.Raw))

@@ -1,11 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"time"
@@ -23,6 +25,7 @@ import (
 
 type atomicConfig struct {
 	Shardd, Etcd string
+	Old          string
 	Profiles     string
 	Repeats      int
 	Turn         time.Duration
@@ -44,6 +47,7 @@ func atomicCommand() *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&cfg.Shardd, "shardd", "", "the binary of shardd")
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
+	f.StringVar(&cfg.Old, "old", "", "another binary of shardd, which takes the place of etcd")
 	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the Shardd nodes, taken in one further turn of each load")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each load")
 	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one repeat")
@@ -58,12 +62,20 @@ func runAtomic(ctx context.Context, cfg atomicConfig, dir string) error {
 	for i := 1; i < atomicShards; i++ {
 		splits = append(splits, account(i*bankAccounts/atomicShards))
 	}
-	s, err := sharddCluster{binary: cfg.Shardd, dir: dir, splits: splits, flags: []string{"--balance=false", "--pprof"}}.start(ctx)
+	start := func(binary, name string) (*system, error) {
+		return sharddCluster{binary: binary, dir: filepath.Join(dir, name), splits: splits, flags: []string{"--balance=false", "--pprof"}}.start(ctx)
+	}
+	s, err := start(cfg.Shardd, "new")
 	if err != nil {
 		return err
 	}
 	defer s.close()
-	e, err := startEtcd(ctx, cfg.Etcd, dir)
+	var e *system
+	if cfg.Old != "" {
+		e, err = start(cfg.Old, "old")
+	} else {
+		e, err = startEtcd(ctx, cfg.Etcd, dir)
+	}
 	if err != nil {
 		return err
 	}
@@ -73,12 +85,13 @@ func runAtomic(ctx context.Context, cfg atomicConfig, dir string) error {
 		accounts = append(accounts, account(i))
 	}
 	for keys := range slices.Chunk(accounts, 100) {
-		if err := errors.Join(changeFirst(ctx, s.shardd, keys, len(keys)), changeFirstInEtcd(ctx, e, 0, keys, len(keys))); err != nil {
+		if err := errors.Join(changeFirst(ctx, s.shardd, keys, len(keys)), changeFirstIn(ctx, e, 0, keys, len(keys))); err != nil {
 			return fmt.Errorf("load: %w", err)
 		}
 	}
 	fmt.Println(sysinfo.DescribeMachine())
-	fmt.Println("\n| keys read | changed | a second | etcd | CPU of servers and client, ms | etcd | of etcd |\n|--:|--:|--:|--:|--:|--:|--:|")
+	fmt.Printf("\n| keys read | changed | a second | %s | CPU of servers and client, ms | %[1]s | of %[1]s |\n|--:|--:|--:|--:|--:|--:|--:|\n",
+		cmp.Or(cfg.Old, "etcd"))
 	if err := compareTransactions(ctx, cfg, s, e, 2, 2); err != nil {
 		return err
 	}
@@ -88,7 +101,7 @@ func runAtomic(ctx context.Context, cfg atomicConfig, dir string) error {
 // compareTransactions prints the row for transactions that read so many random accounts, and change some of them.
 func compareTransactions(ctx context.Context, cfg atomicConfig, s, e *system, read, changed int) error {
 	ours := &atomicSide{system: s, op: func(int) error { return changeFirst(ctx, s.shardd, randomAccounts(read), changed) }}
-	theirs := &atomicSide{system: e, op: func(c int) error { return changeFirstInEtcd(ctx, e, c, randomAccounts(read), changed) }}
+	theirs := &atomicSide{system: e, op: func(c int) error { return changeFirstIn(ctx, e, c, randomAccounts(read), changed) }}
 	sides := []*atomicSide{ours, theirs}
 	for range cfg.Repeats {
 		for _, i := range rand.Perm(len(sides)) {
@@ -97,7 +110,7 @@ func compareTransactions(ctx context.Context, cfg atomicConfig, s, e *system, re
 			}
 		}
 	}
-	fmt.Printf("| %d | %d | %.0f | %.0f | %.3f | %.3f | %.2f |\n", read, changed, median(ours.rate), median(theirs.rate),
+	fmt.Printf("| %d | %d | %.0f | %.0f | %.3f | %.3f | %.3f |\n", read, changed, median(ours.rate), median(theirs.rate),
 		median(ours.cpu), median(theirs.cpu), median(ours.cpu)/median(theirs.cpu))
 	if cfg.Profiles == "" {
 		return nil
@@ -153,7 +166,11 @@ func changeFirst(ctx context.Context, db *client.DB, keys [][]byte, n int) error
 	})
 }
 
-func changeFirstInEtcd(ctx context.Context, e *system, caller int, keys [][]byte, n int) error {
+// changeFirstIn is changeFirst in the baseline.
+func changeFirstIn(ctx context.Context, e *system, caller int, keys [][]byte, n int) error {
+	if e.shardd != nil {
+		return changeFirst(ctx, e.shardd, keys, n)
+	}
 	var names []string
 	for _, key := range keys {
 		names = append(names, string(key))

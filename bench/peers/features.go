@@ -24,6 +24,7 @@ import (
 //	features.go           the command, the turns and the table
 //	features_list.go      the features, and the methods that each needs
 //	features_clusters.go  the interfaces, the clusters behind them, and their data
+//	features_contention.go  the features of hot keys and queues
 //	features_go.go        Shardd's Go client
 //	features_grpc.go      Shardd's gRPC API
 //	features_http.go      Shardd's HTTP API, and etcd's gateway
@@ -75,7 +76,7 @@ func (r featureRow) String() string { return r.through.name + "/" + r.name }
 
 // featureRows returns the rows whose names match.
 func featureRows(only *regexp.Regexp) (rows []featureRow) {
-	for _, f := range features() {
+	for _, f := range append(features(), contentionFeatures()...) {
 		for _, through := range userInterfaces() {
 			row := featureRow{f, through}
 			if f.existsIn(through) && only.MatchString(row.String()) {
@@ -263,7 +264,7 @@ func (r *featuresRun) measure(ctx context.Context, c *featureClusters, row featu
 				return result, fmt.Errorf("%s: %w", sides[i].store.name, err)
 			}
 			if repeat == 0 { // it only warms up
-				sides[i].cpu, sides[i].operations = 0, 0
+				sides[i].cpu, sides[i].operations, sides[i].entries = 0, 0, 0
 			}
 		}
 		if repeat > 0 {
@@ -272,6 +273,9 @@ func (r *featuresRun) measure(ctx context.Context, c *featureClusters, row featu
 	}
 	result.Theirs, result.Ours, result.Ratio = statOf(rates[0]), statOf(rates[1]), statOf(ratios)
 	result.TheirCPU, result.OurCPU = sides[0].cpuPerOperation(), ours.cpuPerOperation()
+	if ours.countsEntries {
+		result.Sizes += fmt.Sprintf(", Raft entries %.2f", ours.entries/float64(ours.operations))
+	}
 	if r.Profiles == "" {
 		return result, nil
 	}
@@ -295,6 +299,11 @@ type rowSide struct {
 	watching bool
 	// background, if set, is repeated during each turn. It is not timed.
 	background func() error
+	// beforeTurn, if set, prepares each turn. It is not timed either.
+	beforeTurn func() error
+	// countsEntries has the results name the Raft entries of an operation.
+	countsEntries bool
+	entries       float64
 
 	op         operation
 	cpu        time.Duration // of the servers
@@ -316,8 +325,14 @@ func (s *rowSide) prepare(ctx context.Context, d door, name tableName, l load) (
 
 // turn returns the rate of one turn. With settle, it then waits for the work that the servers have left for afterwards, and counts it.
 func (s *rowSide) turn(ctx context.Context, d time.Duration, settle bool) (float64, error) {
+	if s.beforeTurn != nil {
+		if err := s.beforeTurn(); err != nil {
+			return 0, err
+		}
+	}
+	entriesBefore, errEntries := s.proposed(ctx)
 	before, _, err := s.store.use()
-	if err != nil {
+	if err := errors.Join(err, errEntries); err != nil {
 		return 0, err
 	}
 	var ops samples
@@ -335,7 +350,17 @@ func (s *rowSide) turn(ctx context.Context, d time.Duration, settle bool) (float
 	}
 	after, _, errAfter := s.store.use()
 	s.cpu, s.operations = s.cpu+after-before, s.operations+len(ops.latencies)
-	return rate, errors.Join(err, errAfter)
+	entriesAfter, errEntries := s.proposed(ctx)
+	s.entries += entriesAfter - entriesBefore
+	return rate, errors.Join(err, errAfter, errEntries)
+}
+
+// proposed returns the Raft entries of the cluster so far, if the row counts them.
+func (s *rowSide) proposed(ctx context.Context) (float64, error) {
+	if !s.countsEntries {
+		return 0, nil
+	}
+	return s.store.metric(ctx, "shardd_shard_proposals_total")
 }
 
 func (s *rowSide) cpuPerOperation() float64 {

@@ -16,12 +16,12 @@ func TestEachFeatureAndInterfaceHasItsRows(t *testing.T) {
 			t.Errorf("no cluster has the table of %s", row)
 		}
 	}
-	for _, f := range features() {
+	for _, f := range append(features(), contentionFeatures()...) {
 		if ofFeature[f.name] == 0 {
 			t.Errorf("no interface has the feature %s", f.name)
 		}
 	}
-	for name, want := range map[string]int{"go": 47, "grpc": 43, "http": 33, "etcd": 40, "shardctl": 27, "node": 39, "python": 39} {
+	for name, want := range map[string]int{"go": 51, "grpc": 43, "http": 33, "etcd": 42, "shardctl": 27, "node": 41, "python": 41} {
 		if ofInterface[name] != want {
 			t.Errorf("%s has %d rows, want %d", name, ofInterface[name], want)
 		}

@@ -30,6 +30,7 @@
 // Update, View, and Begin with a Commit that succeeds must be strictly serializable. Read, Begin and BeginAt must be serializable
 // however they end, and see every write that was acknowledged before they began. Even a discarded run of a function must be
 // serializable. A read at a version has exactly the writes up to it. DB.Resolve settles ambiguous outcomes for the checkers.
+// The job queue of the manual must run each job as often as it should, and transfers under locks must keep their sum.
 // The report ends with how often commits took each path (commits_test.go).
 //
 // Each seed also draws one lasting fault of a disk, a CPU or links. After 20 seconds, puts must be about as quick as without it.

@@ -151,6 +151,7 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 	s.transactions = workload.NewTransactions(s.timeline, second, s.bare, s.dice.Uint64())
 	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError
 	s.transactions.Versioned, s.transactions.Stamped, s.lastLogKey = true, true, s.transactions.LastLogKey
+	s.transactions.Locking = true
 	s.transactions.Ports = new(s.ports())
 	s.transactions.NoWatches, s.transactions.NoFollowerReads = !s.scenario.watches, !s.scenario.followerReads
 	s.registers.NoFollowerReads = !s.scenario.followerReads

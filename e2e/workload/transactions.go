@@ -40,6 +40,8 @@ type Transactions struct {
 	Versioned bool
 	// Stamped adds a log with stamped keys.
 	Stamped bool
+	// Locking adds a job queue, and transfers under locks. It needs cluster version 9.
+	Locking bool
 	// NoWatches leaves out the watches, and NoFollowerReads the reads at followers. Both change how a leader treats intents.
 	NoWatches, NoFollowerReads bool
 	// Ports adds scans over gRPC. It may be nil, except for RunOrders.
@@ -50,6 +52,7 @@ type Transactions struct {
 	seed      uint64
 	clock     *stopwatch
 	lists     *appendLists // of this round
+	queue     *jobQueue    // of this round
 	workloads []clientSet  // of this round
 	snapshots longSnapshots
 	log       atomic.Pointer[stampedLog]            // of this round
@@ -92,6 +95,10 @@ func (l *Transactions) Run(round int) (finish func()) {
 	if l.Stamped {
 		l.log.Store(&stampedLog{round: round})
 		l.workloads = append(l.workloads, l.log.Load().workload())
+	}
+	if l.Locking {
+		l.queue = &jobQueue{round: round}
+		l.workloads = append(l.workloads, l.queue.workload(), lockingWorkload())
 	}
 	judgeWatches := func() {}
 	if !l.NoWatches {
@@ -163,6 +170,9 @@ func (l *Transactions) judge(round int) {
 	err := l.db.View(ctx, func(tx *client.Txn) error {
 		last = newTxn("the last view", l.now())
 		err := readLists(&last, tx, l.lists.allKeys())
+		if l.Locking {
+			err = errors.Join(err, l.queue.judge(l.db, tx), auditLockedKeys(l.db, tx))
+		}
 		return errors.Join(err, auditBankByScan(l.db, tx), auditIndex(l.db, tx), auditFiles(l.db, tx, 0))
 	})
 	final := last.Reads

@@ -51,6 +51,7 @@ const (
 	// V9 means that a backup may keep its shards in pages, and the files of a shard in a list and a folder of their own.
 	// Nodes serve counts and estimates.
 	// The meta shard keeps the heat map.
+	// Shards apply group commits whose members have request ids or locks, and steps that store a stamped key.
 	V9 Version = 9
 
 	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous

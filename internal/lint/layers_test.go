@@ -52,12 +52,13 @@ var layers = map[string]int{
 	"client":         4,
 	"client/admin":   4,
 
-	"node":              5,
-	"node/internal/...": 5,
-	"client/lock":       5,
-	"bench":             5,
-	"bench/ycsb":        5,
-	"e2e/history":       5,
+	"node":                       5,
+	"node/internal/...":          5,
+	"client/lock":                5,
+	"client/examples/queue/jobs": 5, // the simulator and the benchmarks run it
+	"bench":                      5,
+	"bench/ycsb":                 5,
+	"e2e/history":                5,
 
 	"cmd/shardd":          6,
 	"cmd/shardctl/...":    6,

@@ -21,7 +21,7 @@ var importable = []string{
 
 	// Tests and measurements.
 	"bench", "bench/figures", "bench/ycsb", "e2e/harness", "e2e/history", "e2e/simulator", "e2e/workload",
-	"node/testkeyspace", "shard/shardtest",
+	"client/examples/queue/jobs", "node/testkeyspace", "shard/shardtest",
 }
 
 func TestOnlyTheListedPackagesCanBeImported(t *testing.T) {

@@ -96,6 +96,9 @@ func (o *Op) Steps() []byte {
 	case OpBatch, OpTransact, OpFenced:
 		return o.Value
 	case OpClaim:
+		if o.IsLock() {
+			return stepsOfLock(o.Value)
+		}
 		return o.Value[min(len(o.Value), claimHeaderSize):]
 	case OpPrepare:
 		return stepsOfParticipant(o.Value)
@@ -104,6 +107,16 @@ func (o *Op) Steps() []byte {
 		return r.Steps
 	}
 	return nil
+}
+
+// StepOfVersion9 returns a step of a valid operation that only replicas with cluster version 9 can apply, or 0.
+func (o *Op) StepOfVersion9() OpCode {
+	for _, s := range Steps(o.Steps()) {
+		if s.Code == OpOwner || s.IsIndex() || s.Code == OpSession && decodeSession(s.Value).IsRequest() {
+			return s.Code
+		}
+	}
+	return 0
 }
 
 // IsAnchored reports whether the operation has FlagAnchored, or gets it whenever it is a Transact.
@@ -197,6 +210,7 @@ func validateSteps(in OpCode, steps []byte) error {
 	}
 	var s Sub
 	var rows, ranges uint64
+	var indexed map[string]bool // keys whose values are not known before the commit
 	wrote := false
 	for b := steps; len(b) > 0; {
 		rest, err := DecodeSub(b, &s)
@@ -206,8 +220,16 @@ func validateSteps(in OpCode, steps []byte) error {
 		if err := s.Validate(); err != nil {
 			return err
 		}
-		if s.Code.BetweenNodes() && in != OpPrepare {
+		if s.Code.BetweenNodes() && in != OpPrepare && (in != OpClaim || s.Code != OpOwner) {
 			return fmt.Errorf("%s is not allowed as a step of a %s: %w", s.Code, in, ErrInvalid)
+		}
+		if s.IsIndex() {
+			if indexed == nil {
+				indexed = make(map[string]bool)
+			}
+			indexed[string(s.Key)] = true
+		} else if indexed != nil && s.Reveals() && indexed[string(s.Key)] {
+			return fmt.Errorf("%s of %.64q: %w", s.Code, s.Key[1:], ErrIndexUnknown)
 		}
 		if wrote = wrote || s.IsWrite(); s.Code == OpCheckRange {
 			if wrote { // nothing would bound the rows that it skips
@@ -246,5 +268,8 @@ func validateClaim(o *Op) error {
 	case len(o.Value) == 0:
 		return nil
 	}
-	return validateSteps(o.Code, o.Steps())
+	if err := validateSteps(o.Code, o.Steps()); err != nil || !o.IsLock() {
+		return err
+	}
+	return validateLock(o)
 }

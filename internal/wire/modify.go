@@ -39,7 +39,9 @@ func CounterOf(steps []byte) []byte {
 	return nil
 }
 
-func (s *Sub) hasTTL() bool { return s.Modifies() && s.Code != OpPutUntil && s.Code != OpStampUntil }
+func (s *Sub) hasTTL() bool {
+	return s.Modifies() && s.Code != OpPutUntil && s.Code != OpStampUntil && s.Code != OpIndexUntil
+}
 
 // NewNumber returns the number that a valid step on a number makes of an existing value, or the reason why the step fails.
 func (s *Sub) NewNumber(stored []byte) (_ int64, why Cause, ok bool) {

@@ -43,7 +43,7 @@ const (
 	FlagSession uint8 = 1 << 5
 	// FlagResent on a Transact says that an earlier copy of it may have arrived.
 	FlagResent uint8 = 1 << 6
-	// FlagNoWait has a Prepare refused that would have to wait for a lock. It shares its bit with FlagResent.
+	// FlagNoWait has a Prepare or Claim refused that would have to wait for a lock. It shares its bit with FlagResent.
 	FlagNoWait uint8 = 1 << 6
 	// FlagTimestamps has the response of a Get or Scan end with Timestamps.
 	FlagTimestamps uint8 = 1 << 7
@@ -72,7 +72,7 @@ const HeaderSize = 48
 //	             Arg = owner of the claim that it uses up, or 0
 //	Transact     as Batch; with FlagAnchored, Arg is the transaction's read version, or 0
 //	Claim        Key = any key of the shard, Arg = owner, Value = u32 ms for which it holds | steps whose keys it claims;
-//	             an empty Value gives the claim up
+//	             an empty Value gives the claim up. With FlagLock, see Lock
 //	ReadIndex    Key = start of the shard, Arg = the node that is meant, Value = 16 bytes of its cluster's id
 type Op struct {
 	Code    OpCode
@@ -91,7 +91,8 @@ type Op struct {
 	Value   []byte
 	At      uint64 // the version that goes with Past; of a write, it is no part of the encoding
 	Due     uint64 // a count leaves out the rows that have expired by then
-	// SharesVersion has a router set FlagSharedVersion if the batch becomes a Transact. It is no part of the encoding.
+	// SharesVersion has a router set FlagSharedVersion if the batch becomes a Transact. It needs a step that adds to a counter,
+	// and is no part of the encoding.
 	SharesVersion bool
 	// Anchored does the same for FlagAnchored.
 	Anchored bool
@@ -323,10 +324,15 @@ func validateOperand(c OpCode, key, value []byte) error {
 	case number, binaryNumber:
 		size = 8
 	case sessionValue:
-		if len(value) == SessionSize && (!decodeSession(value).valid() || decodeSession(value).IsRequest()) {
-			return fmt.Errorf("%s: the step names no session slot: %w", c, ErrInvalid)
+		if len(value) == SessionSize && !decodeSession(value).valid() {
+			return fmt.Errorf("%s: the step names no session: %w", c, ErrInvalid)
 		}
 		size = SessionSize
+	case placeholderValue:
+		if len(value) > base.MaxKeySize+1 || !isPlaceholder(value) {
+			return fmt.Errorf("%s: no stamped put comes before it, so there is no key to store: %w", c, ErrInvalid)
+		}
+		return nil
 	case clusterID:
 		size = clusterSize
 	}

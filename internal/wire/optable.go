@@ -57,6 +57,9 @@ const (
 	OpSeen         OpCode = 38 // not a request; see Seen
 	OpCount        OpCode = 39 // only in the encoding of a Scan; see Op.Summary
 	OpEstimate     OpCode = 40 // the same
+	OpOwner        OpCode = 42 // see OwnerStep
+	OpIndexUntil   OpCode = 43 // OpPutUntil whose Value is a placeholder, and becomes the key of that stamped put
+	OpIndexFor     OpCode = 44 // the same for OpPutFor
 )
 
 // opInfo is one row of opTable.
@@ -120,6 +123,7 @@ const (
 	replayValue              // see Replay
 	fencedSteps              // see fenced.go
 	raiseValue               // see raise.go
+	placeholderValue         // the Key of a stamped put
 )
 
 const (
@@ -145,7 +149,7 @@ var opTable = [256]opInfo{
 	OpDeleteRange: {name: "delete-range", is: plainWrite | writeStep, operand: rangeEnd, flags: FlagSession},
 	OpBatch:       {name: "batch", is: plainWrite | usesClaim, operand: stepList, flags: batchFlags | FlagFixedVersion},
 	OpTransact:    {name: "transact", is: write | hasSession | usesClaim, operand: stepList, flags: transactFlags},
-	OpClaim:       {name: "claim", is: write | queues | usesClaim, operand: claimValue},
+	OpClaim:       {name: "claim", is: write | queues | usesClaim, operand: claimValue, flags: FlagLock | FlagNoWait | FlagHolding},
 	OpExpire:      {name: "expire", is: write | nodesOnly, operand: stepList},
 	OpRotate:      {name: "rotate", is: write | nodesOnly},
 	OpRaise:       {name: "raise", is: write | nodesOnly, operand: raiseValue},
@@ -178,6 +182,9 @@ var opTable = [256]opInfo{
 	OpStampUntil:   {name: "put-stamped", is: timedPut | stamped, operand: userValue},
 	OpStampFor:     {name: "put-stamped-for", is: timedPut | stamped, operand: userValue},
 	OpSession:      {name: "session", is: checkStep | nodesOnly, operand: sessionValue},
+	OpOwner:        {name: "owner", is: checkStep | nodesOnly},
+	OpIndexUntil:   {name: "index-stamped", is: timedPut, operand: placeholderValue},
+	OpIndexFor:     {name: "index-stamped-for", is: timedPut, operand: placeholderValue},
 }
 
 func sum(stored, n int64) (int64, Cause, bool) {

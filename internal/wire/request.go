@@ -1,6 +1,9 @@
 package wire
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"slices"
+)
 
 // A write with a request id carries the id in place of a client's session (docs/design/atomic.md#request-ids). Such a Session has
 // Born 0. The Key of the write must be its lowest key, because the shard keeps the result under that key.
@@ -26,10 +29,10 @@ func (s Session) RequestID() (id RequestID) {
 	return id
 }
 
-// HasRequestID reports whether a valid write, or the batch that it prepares, has a request id.
+// HasRequestID reports whether a valid write, or a batch that it prepares, has a request id.
 func (o *Op) HasRequestID() bool {
 	if o.Code == OpPrepare {
-		return decodeSession(o.Value[participantSessionOffset:]).IsRequest()
+		return decodeSession(o.Value[participantSessionOffset:]).IsRequest() || slices.ContainsFunc(MembersOf(o.Steps()), Member.IsRequest)
 	}
 	return o.HasSession() && o.Session.IsRequest()
 }

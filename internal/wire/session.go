@@ -31,17 +31,23 @@ func decodeSession(b []byte) Session {
 	return Session{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:]), binary.BigEndian.Uint64(b[16:])}
 }
 
-// SessionStep returns the step by which a Prepare stands for the write of a session slot, as the primary of that write would. anchor is
-// the lowest key of the write. So several writes can share one two-phase commit.
+// SessionStep returns the step by which a Prepare stands for a write, as the primary of that write would. anchor is the lowest key of
+// the write. So several writes can share one two-phase commit.
 func SessionStep(anchor []byte, s Session) Sub {
 	return Sub{Code: OpSession, Key: anchor, Value: s.append(nil)}
 }
 
-// SessionsOf returns the sessions of the SessionSteps among valid steps.
-func SessionsOf(steps []byte) (out []Session) {
+// Member is what a SessionStep says.
+type Member struct {
+	Session
+	Anchor []byte
+}
+
+// MembersOf decodes the SessionSteps among valid steps. The result points into them.
+func MembersOf(steps []byte) (out []Member) {
 	for _, s := range Steps(steps) {
 		if s.Code == OpSession {
-			out = append(out, decodeSession(s.Value))
+			out = append(out, Member{decodeSession(s.Value), s.Key})
 		}
 	}
 	return out

@@ -112,13 +112,23 @@ func WasStamped(key []byte, version uint64) bool {
 // IsStamped reports whether the step is a stamped put.
 func (s *Sub) IsStamped() bool { return s.Code.is(stamped) }
 
-// Committed returns the put that a valid stamped put becomes in a commit with a version, and any other step as it is.
+// IsIndex reports whether the step stores the key of a stamped put.
+func (s *Sub) IsIndex() bool { return opTable[s.Code].operand == placeholderValue }
+
+// ErrIndexUnknown is the error of a read or modification of a row that its own transaction has made an index of a stamped put.
+var ErrIndexUnknown = fmt.Errorf("the row holds a stamped key, which is known only after the commit: %w", ErrInvalid)
+
+// Committed returns the put that a valid stamped put or index becomes in a commit with a version, and any other step as it is.
 func (s Sub) Committed(version uint64) Sub {
 	switch s.Code {
 	case OpStampFor:
 		s.Code, s.Key = OpPutFor, StampedKey(s.Key, version)
 	case OpStampUntil:
 		s.Code, s.Key = OpPutUntil, StampedKey(s.Key, version)
+	case OpIndexFor:
+		s.Code, s.Value = OpPutFor, StampedKey(s.Value, version)[1:]
+	case OpIndexUntil:
+		s.Code, s.Value = OpPutUntil, StampedKey(s.Value, version)[1:]
 	}
 	return s
 }

@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { Etcd3, Range } from "etcd3";
 import { connect } from "shardd";
+import { Queue } from "./jobs.mjs";
 
 const [name, ...endpoints] = process.argv.slice(2);
 const text = Buffer.from(randomBytes(1 << 20).toString("base64"));
@@ -34,6 +35,8 @@ function sharddCalls() {
           tx.put(key, valueOf(length));
         }
       }),
+    put_and_add: (key, length, counter) => db.update((tx) => void tx.put(key, valueOf(length)).add(counter, 1)),
+    work: async (prefix) => Number(await new Queue(db, prefix).work(() => undefined)),
     view: (keys) =>
       db.read(async (tx) => {
         for (const key of keys) await tx.get(key);

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import shardd
+from jobs import Job, Queue
 
 TEXT = base64.b64encode(os.urandom(1 << 20))
 
@@ -59,6 +60,19 @@ class Calls:
                 tx.put(key, TEXT[:length])
 
         await self.db.update(rewrite)
+
+    async def put_and_add(self, key: str, length: int, counter: str) -> None:
+        async def tally(tx: shardd.aio.Transaction) -> None:
+            tx.put(key, TEXT[:length])
+            tx.add(counter, 1)
+
+        await self.db.update(tally)
+
+    async def work(self, prefix: str) -> int:
+        async def do_nothing(_tx: shardd.aio.Transaction, _job: Job) -> None:
+            pass
+
+        return int(await Queue(self.db, prefix).work(do_nothing))
 
     async def view(self, keys: list[str]) -> None:
         async with self.db.read() as tx:

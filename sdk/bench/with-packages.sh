@@ -6,5 +6,5 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 install_packages "$work" etcd3@1.1.2 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1
-cp "$sdk"/bench/*.{mjs,py} "$SDK_PROJECT"
+cp "$sdk"/{bench,examples}/*.{mjs,py} "$SDK_PROJECT"
 PYTHONPATH=$PYTHONPATH:$sdk/tests "$@"

@@ -219,7 +219,7 @@ func (r *run) operation(op *wire.Op) error {
 		return nil
 	}
 	if op.HasSession() {
-		if refused, err := r.refuseCopy(op, op.Session); refused || err != nil {
+		if refused, err := r.refuseCopy(op, op.Key, op.Session); refused || err != nil {
 			return err
 		}
 	}

@@ -55,6 +55,8 @@ func asPuts(steps []byte, writes []write) (out []byte) {
 	for _, s := range wire.Steps(steps) {
 		if s.IsStamped() { // its key waits for the version of the commit
 			s.Code, s.Arg = wire.OpStampUntil, writes[0].expiry
+		} else if s.IsIndex() { // and so does this value
+			s.Code, s.Arg = wire.OpIndexUntil, writes[0].expiry
 		} else if s.Modifies() {
 			s.Code, s.Value, s.Arg = wire.OpPutUntil, writes[0].value, writes[0].expiry
 		}

@@ -27,7 +27,7 @@ type Participant struct {
 	wire.Participant
 	Locks wire.Footprint // of its steps
 
-	members []wire.Session // of its steps, if it belongs to a group commit
+	members []wire.Member // of its steps, if it belongs to a group commit
 	name    engine.ParticipantName
 	record  []byte // encoded; everything above points into it
 }
@@ -41,7 +41,7 @@ func ParticipantName(id wire.TxnID, number uint16) (name engine.ParticipantName)
 func decodeParticipant(record []byte) (*Participant, error) {
 	p, err := wire.DecodeParticipant(record)
 	locks := wire.FootprintFrom(p.Steps, p.Version)
-	return &Participant{Participant: p, Locks: locks, members: wire.SessionsOf(p.Steps), name: ParticipantName(p.ID, p.Number), record: record}, err
+	return &Participant{Participant: p, Locks: locks, members: wire.MembersOf(p.Steps), name: ParticipantName(p.ID, p.Number), record: record}, err
 }
 
 // newParticipant returns a record that shares no memory with p, which is valid.
@@ -123,9 +123,9 @@ func (t *Participants) HasLocks(id wire.TxnID) bool {
 
 // primaryOf returns the prepared primary of an attempt of the write that s names, or nil.
 func (t *Participants) primaryOf(s wire.Session) *Participant {
-	same := func(o wire.Session) bool { return o.Slot == s.Slot && o.Sequence == s.Sequence }
+	same := func(o wire.Member) bool { return o.Slot == s.Slot && o.Sequence == s.Sequence }
 	for _, p := range t.Locked() {
-		if (p.State == wire.ParticipantPrepared && same(p.Session)) || slices.ContainsFunc(p.members, same) {
+		if (p.State == wire.ParticipantPrepared && same(wire.Member{Session: p.Session})) || slices.ContainsFunc(p.members, same) {
 			return p
 		}
 	}
@@ -344,7 +344,7 @@ func (r *run) prepare(op *wire.Op) error {
 	st, participants := &r.m.state, r.m.participants
 	asked, _ := wire.DecodeParticipant(op.Value) // validated
 	if asked.Session.Slot != 0 {
-		if refused, err := r.refuseCopy(op, asked.Session); refused || err != nil {
+		if refused, err := r.refuseCopy(op, op.Key, asked.Session); refused || err != nil {
 			return err
 		}
 	}
@@ -354,8 +354,8 @@ func (r *run) prepare(op *wire.Op) error {
 	}
 	asked.State, asked.Version = wire.ParticipantPrepared, st.Timestamp
 	p := newParticipant(asked)
-	for _, s := range p.members {
-		if refused, err := r.refuseCopy(op, s); refused || err != nil {
+	for _, m := range p.members {
+		if refused, err := r.refuseCopy(op, m.Anchor, m.Session); refused || err != nil {
 			return err
 		}
 	}
@@ -421,11 +421,15 @@ func (r *run) commit(p *Participant, version uint64) error {
 		s = s.Committed(version)
 		r.write(&s, version)
 	}
-	for _, s := range p.members {
-		if _, err := r.loadSlot(s.Slot); err != nil {
+	for _, m := range p.members {
+		if m.IsRequest() {
+			r.recordRequest(m.Anchor, m.Session, wire.Response{Code: wire.OK, Arg: version})
+			continue
+		}
+		if _, err := r.loadSlot(m.Slot); err != nil {
 			return err
 		}
-		r.record(s, result{code: wire.OK, version: version})
+		r.record(m.Session, result{code: wire.OK, version: version})
 	}
 	if p.State == wire.ParticipantPiece {
 		r.changeParticipants().remove(p.name)

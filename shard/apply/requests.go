@@ -38,8 +38,8 @@ type requestRecord struct {
 func currentGeneration(a *engine.Atomic) uint8 { return uint8(a.Rotations % engine.RequestGenerations) }
 
 // refuseRepeat answers a write with a request id that has happened before, or is being committed.
-func (r *run) refuseRepeat(op *wire.Op, s wire.Session) (refused bool, err error) {
-	data, err := r.findRequest(op.Key, s.RequestID())
+func (r *run) refuseRepeat(op *wire.Op, anchor []byte, s wire.Session) (refused bool, err error) {
+	data, err := r.findRequest(anchor, s.RequestID())
 	switch {
 	case err != nil:
 		return false, err

@@ -124,10 +124,10 @@ func (r *run) addSession(id uint64, rec *sessionRecord) {
 	r.sessions = append(r.sessions, loadedSession{id: id, sessionRecord: *rec})
 }
 
-// refuseCopy answers a write that has happened before, or may have.
-func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) {
+// refuseCopy answers a write that has happened before, or may have. anchor is its lowest key.
+func (r *run) refuseCopy(op *wire.Op, anchor []byte, s wire.Session) (refused bool, err error) {
 	if s.IsRequest() {
-		return r.refuseRepeat(op, s)
+		return r.refuseRepeat(op, anchor, s)
 	}
 	st := &r.m.state
 	if st.Atomic.Sessions >= maxSessions || st.Timestamp > st.Atomic.SessionFloor+2*sessionAge {

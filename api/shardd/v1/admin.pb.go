@@ -9851,20 +9851,23 @@ type Lock struct {
 	// Who says so: the shard's leader, or else a replica that knows of no leader and may be behind.
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Leader bool   `protobuf:"varint,3,opt,name=leader,proto3" json:"leader,omitempty"`
-	// held; preparing: on its way through the log; claimed; waiting.
+	// held; preparing: on its way through the log; claimed; locked: by a transaction; waiting.
 	State string `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`
-	// get, scan, put, delete, delete-range, batch or claim.
+	// get, scan, put, delete, delete-range, batch, claim or lock.
 	Operation string `protobuf:"bytes,5,opt,name=operation,proto3" json:"operation,omitempty"`
 	// Of a held lock it counts from the start of its batch, and is only as exact as the clocks of nodes agree.
 	AgeMs uint64 `protobuf:"varint,6,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	// The first few, exclusive ones first.
 	Keys     []*LockedKeys `protobuf:"bytes,7,rep,name=keys,proto3" json:"keys,omitempty"`
 	MoreKeys uint32        `protobuf:"varint,8,opt,name=more_keys,json=moreKeys,proto3" json:"more_keys,omitempty"`
-	// The batch that holds the lock, or that the request waits for; 0: none. Logs and errors have it as 16 hex digits.
+	// The batch or transaction that holds the lock, or that the request waits for; 0: none. Logs and errors have it as 16 hex digits.
 	BatchId uint64 `protobuf:"fixed64,9,opt,name=batch_id,json=batchId,proto3" json:"batch_id,omitempty"`
-	// Of a held lock: the node that runs the batch, and the address from which that has got it. Only admins see the address.
-	Coordinator   uint64 `protobuf:"varint,10,opt,name=coordinator,proto3" json:"coordinator,omitempty"`
-	Client        string `protobuf:"bytes,11,opt,name=client,proto3" json:"client,omitempty"`
+	// Of a held lock: the node that runs the batch, and the address from which that has got it. The operation lock has its
+	// client's address too, also while it waits. Only admins see addresses.
+	Coordinator uint64 `protobuf:"varint,10,opt,name=coordinator,proto3" json:"coordinator,omitempty"`
+	Client      string `protobuf:"bytes,11,opt,name=client,proto3" json:"client,omitempty"`
+	// Of the operation lock: its transaction, which has the same id in all shards and runs.
+	TransactionId uint64 `protobuf:"fixed64,12,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9974,6 +9977,13 @@ func (x *Lock) GetClient() string {
 		return x.Client
 	}
 	return ""
+}
+
+func (x *Lock) GetTransactionId() uint64 {
+	if x != nil {
+		return x.TransactionId
+	}
+	return 0
 }
 
 type LockedKeys struct {
@@ -10869,7 +10879,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x11ListLocksResponse\x12%\n" +
 	"\x05locks\x18\x01 \x03(\v2\x0f.shardd.v1.LockR\x05locks\x12\x1c\n" +
 	"\ttruncated\x18\x02 \x01(\bR\ttruncated\x12+\n" +
-	"\x11unreachable_nodes\x18\x03 \x03(\x04R\x10unreachableNodes\"\xba\x02\n" +
+	"\x11unreachable_nodes\x18\x03 \x03(\x04R\x10unreachableNodes\"\xe1\x02\n" +
 	"\x04Lock\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -10882,7 +10892,8 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\bbatch_id\x18\t \x01(\x06R\abatchId\x12 \n" +
 	"\vcoordinator\x18\n" +
 	" \x01(\x04R\vcoordinator\x12\x16\n" +
-	"\x06client\x18\v \x01(\tR\x06client\"R\n" +
+	"\x06client\x18\v \x01(\tR\x06client\x12%\n" +
+	"\x0etransaction_id\x18\f \x01(\x06R\rtransactionId\"R\n" +
 	"\n" +
 	"LockedKeys\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +

@@ -37,6 +37,7 @@ const (
 	Call_METHOD_CLAIM        Call_Method = 10
 	Call_METHOD_COUNT        Call_Method = 11
 	Call_METHOD_ESTIMATE     Call_Method = 12
+	Call_METHOD_LOCK         Call_Method = 14
 )
 
 // Enum value maps for Call_Method.
@@ -55,6 +56,7 @@ var (
 		10: "METHOD_CLAIM",
 		11: "METHOD_COUNT",
 		12: "METHOD_ESTIMATE",
+		14: "METHOD_LOCK",
 	}
 	Call_Method_value = map[string]int32{
 		"METHOD_UNSPECIFIED":  0,
@@ -70,6 +72,7 @@ var (
 		"METHOD_CLAIM":        10,
 		"METHOD_COUNT":        11,
 		"METHOD_ESTIMATE":     12,
+		"METHOD_LOCK":         14,
 	}
 )
 
@@ -631,7 +634,7 @@ const file_shardd_v1_calls_proto_rawDesc = "" +
 	"\x06cancel\x18\x02 \x03(\x04R\x06cancel\x12#\n" +
 	"\x04seen\x18\x03 \x01(\v2\x0f.shardd.v1.SeenR\x04seen\x12$\n" +
 	"\rauthorization\x18\x04 \x01(\tR\rauthorization\x12\x1a\n" +
-	"\bdescribe\x18\x05 \x01(\bR\bdescribe\"\xca\x03\n" +
+	"\bdescribe\x18\x05 \x01(\bR\bdescribe\"\xdb\x03\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\x06method\x18\x02 \x01(\x0e2\x16.shardd.v1.Call.MethodR\x06method\x12\x18\n" +
@@ -639,7 +642,7 @@ const file_shardd_v1_calls_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\x04 \x01(\rR\ttimeoutMs\x12!\n" +
 	"\flow_priority\x18\x05 \x01(\bR\vlowPriority\x12 \n" +
-	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\"\x83\x02\n" +
+	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\"\x94\x02\n" +
 	"\x06Method\x12\x16\n" +
 	"\x12METHOD_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -656,7 +659,8 @@ const file_shardd_v1_calls_proto_rawDesc = "" +
 	"\fMETHOD_CLAIM\x10\n" +
 	"\x12\x10\n" +
 	"\fMETHOD_COUNT\x10\v\x12\x13\n" +
-	"\x0fMETHOD_ESTIMATE\x10\f\"\xb4\x01\n" +
+	"\x0fMETHOD_ESTIMATE\x10\f\x12\x0f\n" +
+	"\vMETHOD_LOCK\x10\x0e\"\xb4\x01\n" +
 	"\rCallsResponse\x12/\n" +
 	"\aresults\x18\x01 \x03(\v2\x15.shardd.v1.CallResultR\aresults\x12#\n" +
 	"\x04seen\x18\x02 \x01(\v2\x0f.shardd.v1.SeenR\x04seen\x121\n" +

@@ -140,7 +140,9 @@ type BeginRequest struct {
 	// If above 0, begin at the version that another Begin has returned, for example in another process. Both then see the same
 	// state, and each renews and releases its own token. Keep the other state until this call has returned, or its history may
 	// be lost. A read at a version that lies in the future fails with INVALID_ARGUMENT.
-	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	// The tokens of a transaction's reads so far. Begin fails with ABORTED unless these hold in the new state.
+	ReadTokens    [][]byte `protobuf:"bytes,7,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -215,6 +217,13 @@ func (x *BeginRequest) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *BeginRequest) GetReadTokens() [][]byte {
+	if x != nil {
+		return x.ReadTokens
+	}
+	return nil
 }
 
 type BeginResponse struct {
@@ -876,6 +885,7 @@ type BatchStep struct {
 	//	*BatchStep_Check
 	//	*BatchStep_Modify
 	//	*BatchStep_PutStamped
+	//	*BatchStep_IndexStamped
 	Step          isBatchStep_Step `protobuf_oneof:"step"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -972,6 +982,15 @@ func (x *BatchStep) GetPutStamped() *PutStampedStep {
 	return nil
 }
 
+func (x *BatchStep) GetIndexStamped() *IndexStampedStep {
+	if x != nil {
+		if x, ok := x.Step.(*BatchStep_IndexStamped); ok {
+			return x.IndexStamped
+		}
+	}
+	return nil
+}
+
 type isBatchStep_Step interface {
 	isBatchStep_Step()
 }
@@ -1000,6 +1019,10 @@ type BatchStep_PutStamped struct {
 	PutStamped *PutStampedStep `protobuf:"bytes,6,opt,name=put_stamped,json=putStamped,proto3,oneof"`
 }
 
+type BatchStep_IndexStamped struct {
+	IndexStamped *IndexStampedStep `protobuf:"bytes,7,opt,name=index_stamped,json=indexStamped,proto3,oneof"`
+}
+
 func (*BatchStep_Put) isBatchStep_Step() {}
 
 func (*BatchStep_Delete) isBatchStep_Step() {}
@@ -1011,6 +1034,8 @@ func (*BatchStep_Check) isBatchStep_Step() {}
 func (*BatchStep_Modify) isBatchStep_Step() {}
 
 func (*BatchStep_PutStamped) isBatchStep_Step() {}
+
+func (*BatchStep_IndexStamped) isBatchStep_Step() {}
 
 // PutStampedStep stores a value under a new key: the prefix and a stamp of 36 ASCII characters. The response has the key.
 // Stamps are unique, and grow with the order of commits and of their steps. So a reader that scans the prefix after its last
@@ -1078,6 +1103,61 @@ func (x *PutStampedStep) GetTtlMs() uint64 {
 	return 0
 }
 
+// IndexStampedStep stores under a key the key that the last put_stamped before it gets. So that row can be found by another
+// name, such as the id of a job. Later steps cannot check or modify the value.
+type IndexStampedStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// If above 0, the row expires after this time.
+	TtlMs         uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IndexStampedStep) Reset() {
+	*x = IndexStampedStep{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IndexStampedStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IndexStampedStep) ProtoMessage() {}
+
+func (x *IndexStampedStep) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IndexStampedStep.ProtoReflect.Descriptor instead.
+func (*IndexStampedStep) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *IndexStampedStep) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *IndexStampedStep) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
 // ModifyStep is a write that the shard computes from the current row. All operations except put also need
 // read permission. Numbers are stored as decimal text, and an absent key is set to the operand. The step
 // fails with INVALID_ARGUMENT if the value is not a number, a sum overflows 64 bits, or the value would exceed 1 MiB.
@@ -1104,7 +1184,7 @@ type ModifyStep struct {
 
 func (x *ModifyStep) Reset() {
 	*x = ModifyStep{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[15]
+	mi := &file_shardd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1116,7 +1196,7 @@ func (x *ModifyStep) String() string {
 func (*ModifyStep) ProtoMessage() {}
 
 func (x *ModifyStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[15]
+	mi := &file_shardd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1129,7 +1209,7 @@ func (x *ModifyStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModifyStep.ProtoReflect.Descriptor instead.
 func (*ModifyStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ModifyStep) GetKey() []byte {
@@ -1290,7 +1370,7 @@ type PutStep struct {
 
 func (x *PutStep) Reset() {
 	*x = PutStep{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[16]
+	mi := &file_shardd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1302,7 +1382,7 @@ func (x *PutStep) String() string {
 func (*PutStep) ProtoMessage() {}
 
 func (x *PutStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[16]
+	mi := &file_shardd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1315,7 +1395,7 @@ func (x *PutStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutStep.ProtoReflect.Descriptor instead.
 func (*PutStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PutStep) GetKey() []byte {
@@ -1341,7 +1421,7 @@ type DeleteStep struct {
 
 func (x *DeleteStep) Reset() {
 	*x = DeleteStep{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[17]
+	mi := &file_shardd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1353,7 +1433,7 @@ func (x *DeleteStep) String() string {
 func (*DeleteStep) ProtoMessage() {}
 
 func (x *DeleteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[17]
+	mi := &file_shardd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1366,7 +1446,7 @@ func (x *DeleteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStep.ProtoReflect.Descriptor instead.
 func (*DeleteStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteStep) GetKey() []byte {
@@ -1388,7 +1468,7 @@ type DeleteRangeStep struct {
 
 func (x *DeleteRangeStep) Reset() {
 	*x = DeleteRangeStep{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[18]
+	mi := &file_shardd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1400,7 +1480,7 @@ func (x *DeleteRangeStep) String() string {
 func (*DeleteRangeStep) ProtoMessage() {}
 
 func (x *DeleteRangeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[18]
+	mi := &file_shardd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1413,7 +1493,7 @@ func (x *DeleteRangeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeStep.ProtoReflect.Descriptor instead.
 func (*DeleteRangeStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteRangeStep) GetStart() []byte {
@@ -1454,7 +1534,7 @@ type CheckStep struct {
 
 func (x *CheckStep) Reset() {
 	*x = CheckStep{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[19]
+	mi := &file_shardd_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1546,7 @@ func (x *CheckStep) String() string {
 func (*CheckStep) ProtoMessage() {}
 
 func (x *CheckStep) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[19]
+	mi := &file_shardd_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,7 +1559,7 @@ func (x *CheckStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckStep.ProtoReflect.Descriptor instead.
 func (*CheckStep) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CheckStep) GetKey() []byte {
@@ -1573,7 +1653,7 @@ type BatchRequest struct {
 
 func (x *BatchRequest) Reset() {
 	*x = BatchRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[20]
+	mi := &file_shardd_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1585,7 +1665,7 @@ func (x *BatchRequest) String() string {
 func (*BatchRequest) ProtoMessage() {}
 
 func (x *BatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[20]
+	mi := &file_shardd_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1598,7 +1678,7 @@ func (x *BatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
 func (*BatchRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BatchRequest) GetSteps() []*BatchStep {
@@ -1623,8 +1703,9 @@ func (x *BatchRequest) GetRequestId() string {
 }
 
 type BatchResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Version uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Concurrent batches and transactions that add to one key may commit together, and then have the same version.
+	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	// If the only step is an add, max or min: the number that the key now holds.
 	Number int64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	// The keys that the put_stamped steps have written, in the order of these steps.
@@ -1635,7 +1716,7 @@ type BatchResponse struct {
 
 func (x *BatchResponse) Reset() {
 	*x = BatchResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[21]
+	mi := &file_shardd_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1647,7 +1728,7 @@ func (x *BatchResponse) String() string {
 func (*BatchResponse) ProtoMessage() {}
 
 func (x *BatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[21]
+	mi := &file_shardd_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1660,7 +1741,7 @@ func (x *BatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
 func (*BatchResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BatchResponse) GetVersion() uint64 {
@@ -1700,7 +1781,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[22]
+	mi := &file_shardd_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1712,7 +1793,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[22]
+	mi := &file_shardd_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1725,7 +1806,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ScanRequest) GetStart() []byte {
@@ -1783,7 +1864,7 @@ type Row struct {
 
 func (x *Row) Reset() {
 	*x = Row{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[23]
+	mi := &file_shardd_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1795,7 +1876,7 @@ func (x *Row) String() string {
 func (*Row) ProtoMessage() {}
 
 func (x *Row) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[23]
+	mi := &file_shardd_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1808,7 +1889,7 @@ func (x *Row) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Row.ProtoReflect.Descriptor instead.
 func (*Row) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Row) GetKey() []byte {
@@ -1858,7 +1939,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[24]
+	mi := &file_shardd_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1870,7 +1951,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[24]
+	mi := &file_shardd_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1883,7 +1964,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ScanResponse) GetRows() []*Row {
@@ -1927,7 +2008,7 @@ type CountRequest struct {
 
 func (x *CountRequest) Reset() {
 	*x = CountRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[25]
+	mi := &file_shardd_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1939,7 +2020,7 @@ func (x *CountRequest) String() string {
 func (*CountRequest) ProtoMessage() {}
 
 func (x *CountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[25]
+	mi := &file_shardd_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1952,7 +2033,7 @@ func (x *CountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountRequest.ProtoReflect.Descriptor instead.
 func (*CountRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CountRequest) GetStart() []byte {
@@ -1991,7 +2072,7 @@ type CountResponse struct {
 
 func (x *CountResponse) Reset() {
 	*x = CountResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[26]
+	mi := &file_shardd_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +2084,7 @@ func (x *CountResponse) String() string {
 func (*CountResponse) ProtoMessage() {}
 
 func (x *CountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[26]
+	mi := &file_shardd_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +2097,7 @@ func (x *CountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountResponse.ProtoReflect.Descriptor instead.
 func (*CountResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CountResponse) GetRows() uint64 {
@@ -2067,7 +2148,7 @@ type EstimateRequest struct {
 
 func (x *EstimateRequest) Reset() {
 	*x = EstimateRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[27]
+	mi := &file_shardd_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2160,7 @@ func (x *EstimateRequest) String() string {
 func (*EstimateRequest) ProtoMessage() {}
 
 func (x *EstimateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[27]
+	mi := &file_shardd_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2173,7 @@ func (x *EstimateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EstimateRequest.ProtoReflect.Descriptor instead.
 func (*EstimateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *EstimateRequest) GetStart() []byte {
@@ -2128,7 +2209,7 @@ type EstimateResponse struct {
 
 func (x *EstimateResponse) Reset() {
 	*x = EstimateResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[28]
+	mi := &file_shardd_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2140,7 +2221,7 @@ func (x *EstimateResponse) String() string {
 func (*EstimateResponse) ProtoMessage() {}
 
 func (x *EstimateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[28]
+	mi := &file_shardd_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2153,7 +2234,7 @@ func (x *EstimateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EstimateResponse.ProtoReflect.Descriptor instead.
 func (*EstimateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *EstimateResponse) GetBytes() uint64 {
@@ -2178,8 +2259,8 @@ type CommitRequest struct {
 	ReadTokens [][]byte `protobuf:"bytes,1,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
 	// The writes and checks. If a check does not hold, Commit fails with FAILED_PRECONDITION.
 	Steps []*BatchStep `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
-	// The result of Claim, if any. Commit releases the claim, even if the transaction is aborted. A request with only this
-	// field just releases the claim.
+	// From the last Lock or Claim, if any. Commit releases the keys, even if the transaction is aborted, but not if its
+	// outcome is unknown. A request with only this field just releases them.
 	Claim []byte `protobuf:"bytes,3,opt,name=claim,proto3" json:"claim,omitempty"`
 	// Optional. Makes it safe to repeat the request; see KVService.
 	RequestId     string `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -2189,7 +2270,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[29]
+	mi := &file_shardd_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2201,7 +2282,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[29]
+	mi := &file_shardd_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2214,7 +2295,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CommitRequest) GetReadTokens() [][]byte {
@@ -2259,7 +2340,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[30]
+	mi := &file_shardd_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2271,7 +2352,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[30]
+	mi := &file_shardd_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2284,7 +2365,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CommitResponse) GetVersion() uint64 {
@@ -2326,7 +2407,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[31]
+	mi := &file_shardd_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2338,7 +2419,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[31]
+	mi := &file_shardd_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2351,7 +2432,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ClaimRequest) GetReadTokens() [][]byte {
@@ -2392,7 +2473,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_shardd_v1_kv_proto_msgTypes[32]
+	mi := &file_shardd_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2404,7 +2485,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_kv_proto_msgTypes[32]
+	mi := &file_shardd_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2417,12 +2498,339 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ClaimResponse) GetClaim() []byte {
 	if x != nil {
 		return x.Claim
+	}
+	return nil
+}
+
+// LockRequest has at most one of keys, first and protect. With none, it renews the locks of its claim.
+type LockRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From the transaction's last response that had one. Empty in its first call.
+	Claim []byte `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
+	// The claim is that of an earlier run, whose keys were released. The transaction keeps only its age, so it cannot starve.
+	NewRun bool `protobuf:"varint,2,opt,name=new_run,json=newRun,proto3" json:"new_run,omitempty"`
+	// Up to 1024 keys to lock and read. They need not exist. The caller needs read and write permission for them.
+	Keys [][]byte `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
+	// If one of the keys is taken, lock none and return at once.
+	NoWait bool `protobuf:"varint,4,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
+	// Lock and read the first row of this range that no transaction has locked, not even this one. That is SKIP LOCKED,
+	// with which many consumers share a queue. It never waits for a lock, and needs both permissions for the whole range.
+	First *LockRange `protobuf:"bytes,5,opt,name=first,proto3" json:"first,omitempty"`
+	// Lock what the transaction is about to use, and read nothing.
+	Protect *Protect `protobuf:"bytes,6,opt,name=protect,proto3" json:"protect,omitempty"`
+	// With keys or first: the tokens of the run's earlier reads. Lock fails with ABORTED if these have changed. Its rows are
+	// newer than the run's state_token, so before further reads, call Begin again with all read tokens.
+	ReadTokens [][]byte `protobuf:"bytes,7,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
+	// How long all locks of the transaction last unless they are renewed. 0 means 5000, which is also the limit.
+	HoldMs uint32 `protobuf:"varint,8,opt,name=hold_ms,json=holdMs,proto3" json:"hold_ms,omitempty"`
+	// In the first call of a run: an id that no other run has, of up to 128 bytes. If the call is repeated without one, it
+	// may have to wait for the locks of its earlier attempt.
+	RunId         string `protobuf:"bytes,9,opt,name=run_id,json=runId,proto3" json:"run_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LockRequest) Reset() {
+	*x = LockRequest{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LockRequest) ProtoMessage() {}
+
+func (x *LockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LockRequest.ProtoReflect.Descriptor instead.
+func (*LockRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *LockRequest) GetClaim() []byte {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
+func (x *LockRequest) GetNewRun() bool {
+	if x != nil {
+		return x.NewRun
+	}
+	return false
+}
+
+func (x *LockRequest) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *LockRequest) GetNoWait() bool {
+	if x != nil {
+		return x.NoWait
+	}
+	return false
+}
+
+func (x *LockRequest) GetFirst() *LockRange {
+	if x != nil {
+		return x.First
+	}
+	return nil
+}
+
+func (x *LockRequest) GetProtect() *Protect {
+	if x != nil {
+		return x.Protect
+	}
+	return nil
+}
+
+func (x *LockRequest) GetReadTokens() [][]byte {
+	if x != nil {
+		return x.ReadTokens
+	}
+	return nil
+}
+
+func (x *LockRequest) GetHoldMs() uint32 {
+	if x != nil {
+		return x.HoldMs
+	}
+	return 0
+}
+
+func (x *LockRequest) GetRunId() string {
+	if x != nil {
+		return x.RunId
+	}
+	return ""
+}
+
+type LockRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// Exclusive. Empty means the end of the key space.
+	End           []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LockRange) Reset() {
+	*x = LockRange{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LockRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LockRange) ProtoMessage() {}
+
+func (x *LockRange) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LockRange.ProtoReflect.Descriptor instead.
+func (*LockRange) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *LockRange) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *LockRange) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+// Protect lets a transaction succeed after repeated conflicts. After the second ABORTED, pass the read tokens and steps
+// of that Commit before Begin. If the next run is aborted too, also pass each key or scan before you read it, and then
+// call Begin again. Each field needs the permission that its read or write needs, and the caller must be a writer.
+type Protect struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	ReadTokens [][]byte               `protobuf:"bytes,1,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
+	// Values of puts may be left out.
+	Steps []*BatchStep `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
+	Keys  [][]byte     `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
+	// Only its range, limit and direction count. Without a limit, the whole range is locked.
+	Scan          *ScanRequest `protobuf:"bytes,4,opt,name=scan,proto3" json:"scan,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Protect) Reset() {
+	*x = Protect{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Protect) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Protect) ProtoMessage() {}
+
+func (x *Protect) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Protect.ProtoReflect.Descriptor instead.
+func (*Protect) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *Protect) GetReadTokens() [][]byte {
+	if x != nil {
+		return x.ReadTokens
+	}
+	return nil
+}
+
+func (x *Protect) GetSteps() []*BatchStep {
+	if x != nil {
+		return x.Steps
+	}
+	return nil
+}
+
+func (x *Protect) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *Protect) GetScan() *ScanRequest {
+	if x != nil {
+		return x.Scan
+	}
+	return nil
+}
+
+type LockResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An opaque value for the next Lock, and for Commit. It is empty if the transaction has no keys.
+	Claim []byte `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
+	// The keys are locked, or first has found a row. Otherwise a call that may wait has done so for about a second. Repeat it
+	// at once with the new claim, which keeps its place in the queue, or release the claim.
+	Granted bool `protobuf:"varint,2,opt,name=granted,proto3" json:"granted,omitempty"`
+	// As in a paged MultiGetResponse. Read the keys that are left with MultiGet.
+	Rows          []*Row `protobuf:"bytes,3,rep,name=rows,proto3" json:"rows,omitempty"`
+	Answered      uint32 `protobuf:"varint,4,opt,name=answered,proto3" json:"answered,omitempty"`
+	ReadToken     []byte `protobuf:"bytes,5,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LockResponse) Reset() {
+	*x = LockResponse{}
+	mi := &file_shardd_v1_kv_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LockResponse) ProtoMessage() {}
+
+func (x *LockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_kv_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LockResponse.ProtoReflect.Descriptor instead.
+func (*LockResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_kv_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *LockResponse) GetClaim() []byte {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
+func (x *LockResponse) GetGranted() bool {
+	if x != nil {
+		return x.Granted
+	}
+	return false
+}
+
+func (x *LockResponse) GetRows() []*Row {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+func (x *LockResponse) GetAnswered() uint32 {
+	if x != nil {
+		return x.Answered
+	}
+	return 0
+}
+
+func (x *LockResponse) GetReadToken() []byte {
+	if x != nil {
+		return x.ReadToken
 	}
 	return nil
 }
@@ -2441,7 +2849,7 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"withExpiry\x12\x1f\n" +
 	"\vstate_token\x18\x05 \x01(\fR\n" +
 	"stateToken\x12\x16\n" +
-	"\x06latest\x18\x06 \x01(\bR\x06latest\"\xb0\x01\n" +
+	"\x06latest\x18\x06 \x01(\bR\x06latest\"\xd1\x01\n" +
 	"\fBeginRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1f\n" +
@@ -2449,7 +2857,9 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"stateToken\x12\x18\n" +
 	"\arelease\x18\x04 \x01(\bR\arelease\x12#\n" +
 	"\rcaller_renews\x18\x05 \x01(\bR\fcallerRenews\x12\x18\n" +
-	"\aversion\x18\x06 \x01(\x04R\aversion\"J\n" +
+	"\aversion\x18\x06 \x01(\x04R\aversion\x12\x1f\n" +
+	"\vread_tokens\x18\a \x03(\fR\n" +
+	"readTokens\"J\n" +
 	"\rBeginResponse\x12\x1f\n" +
 	"\vstate_token\x18\x01 \x01(\fR\n" +
 	"stateToken\x12\x18\n" +
@@ -2502,7 +2912,7 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x03 \x01(\tR\trequestId\x12\x1c\n" +
 	"\tunbounded\x18\x04 \x01(\bR\tunbounded\"-\n" +
 	"\x13DeleteRangeResponse\x12\x16\n" +
-	"\x06shards\x18\x01 \x01(\rR\x06shards\"\xca\x02\n" +
+	"\x06shards\x18\x01 \x01(\rR\x06shards\"\x8e\x03\n" +
 	"\tBatchStep\x12&\n" +
 	"\x03put\x18\x01 \x01(\v2\x12.shardd.v1.PutStepH\x00R\x03put\x12/\n" +
 	"\x06delete\x18\x02 \x01(\v2\x15.shardd.v1.DeleteStepH\x00R\x06delete\x12?\n" +
@@ -2510,12 +2920,16 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\x05check\x18\x04 \x01(\v2\x14.shardd.v1.CheckStepH\x00R\x05check\x12/\n" +
 	"\x06modify\x18\x05 \x01(\v2\x15.shardd.v1.ModifyStepH\x00R\x06modify\x12<\n" +
 	"\vput_stamped\x18\x06 \x01(\v2\x19.shardd.v1.PutStampedStepH\x00R\n" +
-	"putStampedB\x06\n" +
+	"putStamped\x12B\n" +
+	"\rindex_stamped\x18\a \x01(\v2\x1b.shardd.v1.IndexStampedStepH\x00R\findexStampedB\x06\n" +
 	"\x04step\"U\n" +
 	"\x0ePutStampedStep\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x15\n" +
-	"\x06ttl_ms\x18\x03 \x01(\x04R\x05ttlMs\"\x8d\x02\n" +
+	"\x06ttl_ms\x18\x03 \x01(\x04R\x05ttlMs\";\n" +
+	"\x10IndexStampedStep\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x15\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x8d\x02\n" +
 	"\n" +
 	"ModifyStep\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x15\n" +
@@ -2614,7 +3028,34 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\ahold_ms\x18\x03 \x01(\rR\x06holdMs\x12\x14\n" +
 	"\x05claim\x18\x04 \x01(\fR\x05claim\"%\n" +
 	"\rClaimResponse\x12\x14\n" +
-	"\x05claim\x18\x01 \x01(\fR\x05claim2\xf6\x05\n" +
+	"\x05claim\x18\x01 \x01(\fR\x05claim\"\x94\x02\n" +
+	"\vLockRequest\x12\x14\n" +
+	"\x05claim\x18\x01 \x01(\fR\x05claim\x12\x17\n" +
+	"\anew_run\x18\x02 \x01(\bR\x06newRun\x12\x12\n" +
+	"\x04keys\x18\x03 \x03(\fR\x04keys\x12\x17\n" +
+	"\ano_wait\x18\x04 \x01(\bR\x06noWait\x12*\n" +
+	"\x05first\x18\x05 \x01(\v2\x14.shardd.v1.LockRangeR\x05first\x12,\n" +
+	"\aprotect\x18\x06 \x01(\v2\x12.shardd.v1.ProtectR\aprotect\x12\x1f\n" +
+	"\vread_tokens\x18\a \x03(\fR\n" +
+	"readTokens\x12\x17\n" +
+	"\ahold_ms\x18\b \x01(\rR\x06holdMs\x12\x15\n" +
+	"\x06run_id\x18\t \x01(\tR\x05runId\"3\n" +
+	"\tLockRange\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\"\x96\x01\n" +
+	"\aProtect\x12\x1f\n" +
+	"\vread_tokens\x18\x01 \x03(\fR\n" +
+	"readTokens\x12*\n" +
+	"\x05steps\x18\x02 \x03(\v2\x14.shardd.v1.BatchStepR\x05steps\x12\x12\n" +
+	"\x04keys\x18\x03 \x03(\fR\x04keys\x12*\n" +
+	"\x04scan\x18\x04 \x01(\v2\x16.shardd.v1.ScanRequestR\x04scan\"\x9d\x01\n" +
+	"\fLockResponse\x12\x14\n" +
+	"\x05claim\x18\x01 \x01(\fR\x05claim\x12\x18\n" +
+	"\agranted\x18\x02 \x01(\bR\agranted\x12\"\n" +
+	"\x04rows\x18\x03 \x03(\v2\x0e.shardd.v1.RowR\x04rows\x12\x1a\n" +
+	"\banswered\x18\x04 \x01(\rR\banswered\x12\x1d\n" +
+	"\n" +
+	"read_token\x18\x05 \x01(\fR\treadToken2\xaf\x06\n" +
 	"\tKVService\x124\n" +
 	"\x03Get\x12\x15.shardd.v1.GetRequest\x1a\x16.shardd.v1.GetResponse\x12C\n" +
 	"\bMultiGet\x12\x1a.shardd.v1.MultiGetRequest\x1a\x1b.shardd.v1.MultiGetResponse\x124\n" +
@@ -2627,7 +3068,8 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\bEstimate\x12\x1a.shardd.v1.EstimateRequest\x1a\x1b.shardd.v1.EstimateResponse\x12:\n" +
 	"\x05Begin\x12\x17.shardd.v1.BeginRequest\x1a\x18.shardd.v1.BeginResponse\x12=\n" +
 	"\x06Commit\x12\x18.shardd.v1.CommitRequest\x1a\x19.shardd.v1.CommitResponse\x12:\n" +
-	"\x05Claim\x12\x17.shardd.v1.ClaimRequest\x1a\x18.shardd.v1.ClaimResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
+	"\x05Claim\x12\x17.shardd.v1.ClaimRequest\x1a\x18.shardd.v1.ClaimResponse\x127\n" +
+	"\x04Lock\x12\x16.shardd.v1.LockRequest\x1a\x17.shardd.v1.LockResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
 	file_shardd_v1_kv_proto_rawDescOnce sync.Once
@@ -2641,7 +3083,7 @@ func file_shardd_v1_kv_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_kv_proto_rawDescData
 }
 
-var file_shardd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_shardd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_shardd_v1_kv_proto_goTypes = []any{
 	(*ReadOptions)(nil),         // 0: shardd.v1.ReadOptions
 	(*BeginRequest)(nil),        // 1: shardd.v1.BeginRequest
@@ -2658,70 +3100,83 @@ var file_shardd_v1_kv_proto_goTypes = []any{
 	(*DeleteRangeResponse)(nil), // 12: shardd.v1.DeleteRangeResponse
 	(*BatchStep)(nil),           // 13: shardd.v1.BatchStep
 	(*PutStampedStep)(nil),      // 14: shardd.v1.PutStampedStep
-	(*ModifyStep)(nil),          // 15: shardd.v1.ModifyStep
-	(*PutStep)(nil),             // 16: shardd.v1.PutStep
-	(*DeleteStep)(nil),          // 17: shardd.v1.DeleteStep
-	(*DeleteRangeStep)(nil),     // 18: shardd.v1.DeleteRangeStep
-	(*CheckStep)(nil),           // 19: shardd.v1.CheckStep
-	(*BatchRequest)(nil),        // 20: shardd.v1.BatchRequest
-	(*BatchResponse)(nil),       // 21: shardd.v1.BatchResponse
-	(*ScanRequest)(nil),         // 22: shardd.v1.ScanRequest
-	(*Row)(nil),                 // 23: shardd.v1.Row
-	(*ScanResponse)(nil),        // 24: shardd.v1.ScanResponse
-	(*CountRequest)(nil),        // 25: shardd.v1.CountRequest
-	(*CountResponse)(nil),       // 26: shardd.v1.CountResponse
-	(*EstimateRequest)(nil),     // 27: shardd.v1.EstimateRequest
-	(*EstimateResponse)(nil),    // 28: shardd.v1.EstimateResponse
-	(*CommitRequest)(nil),       // 29: shardd.v1.CommitRequest
-	(*CommitResponse)(nil),      // 30: shardd.v1.CommitResponse
-	(*ClaimRequest)(nil),        // 31: shardd.v1.ClaimRequest
-	(*ClaimResponse)(nil),       // 32: shardd.v1.ClaimResponse
+	(*IndexStampedStep)(nil),    // 15: shardd.v1.IndexStampedStep
+	(*ModifyStep)(nil),          // 16: shardd.v1.ModifyStep
+	(*PutStep)(nil),             // 17: shardd.v1.PutStep
+	(*DeleteStep)(nil),          // 18: shardd.v1.DeleteStep
+	(*DeleteRangeStep)(nil),     // 19: shardd.v1.DeleteRangeStep
+	(*CheckStep)(nil),           // 20: shardd.v1.CheckStep
+	(*BatchRequest)(nil),        // 21: shardd.v1.BatchRequest
+	(*BatchResponse)(nil),       // 22: shardd.v1.BatchResponse
+	(*ScanRequest)(nil),         // 23: shardd.v1.ScanRequest
+	(*Row)(nil),                 // 24: shardd.v1.Row
+	(*ScanResponse)(nil),        // 25: shardd.v1.ScanResponse
+	(*CountRequest)(nil),        // 26: shardd.v1.CountRequest
+	(*CountResponse)(nil),       // 27: shardd.v1.CountResponse
+	(*EstimateRequest)(nil),     // 28: shardd.v1.EstimateRequest
+	(*EstimateResponse)(nil),    // 29: shardd.v1.EstimateResponse
+	(*CommitRequest)(nil),       // 30: shardd.v1.CommitRequest
+	(*CommitResponse)(nil),      // 31: shardd.v1.CommitResponse
+	(*ClaimRequest)(nil),        // 32: shardd.v1.ClaimRequest
+	(*ClaimResponse)(nil),       // 33: shardd.v1.ClaimResponse
+	(*LockRequest)(nil),         // 34: shardd.v1.LockRequest
+	(*LockRange)(nil),           // 35: shardd.v1.LockRange
+	(*Protect)(nil),             // 36: shardd.v1.Protect
+	(*LockResponse)(nil),        // 37: shardd.v1.LockResponse
 }
 var file_shardd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: shardd.v1.GetRequest.read:type_name -> shardd.v1.ReadOptions
 	0,  // 1: shardd.v1.MultiGetRequest.read:type_name -> shardd.v1.ReadOptions
-	23, // 2: shardd.v1.MultiGetResponse.rows:type_name -> shardd.v1.Row
-	16, // 3: shardd.v1.BatchStep.put:type_name -> shardd.v1.PutStep
-	17, // 4: shardd.v1.BatchStep.delete:type_name -> shardd.v1.DeleteStep
-	18, // 5: shardd.v1.BatchStep.delete_range:type_name -> shardd.v1.DeleteRangeStep
-	19, // 6: shardd.v1.BatchStep.check:type_name -> shardd.v1.CheckStep
-	15, // 7: shardd.v1.BatchStep.modify:type_name -> shardd.v1.ModifyStep
+	24, // 2: shardd.v1.MultiGetResponse.rows:type_name -> shardd.v1.Row
+	17, // 3: shardd.v1.BatchStep.put:type_name -> shardd.v1.PutStep
+	18, // 4: shardd.v1.BatchStep.delete:type_name -> shardd.v1.DeleteStep
+	19, // 5: shardd.v1.BatchStep.delete_range:type_name -> shardd.v1.DeleteRangeStep
+	20, // 6: shardd.v1.BatchStep.check:type_name -> shardd.v1.CheckStep
+	16, // 7: shardd.v1.BatchStep.modify:type_name -> shardd.v1.ModifyStep
 	14, // 8: shardd.v1.BatchStep.put_stamped:type_name -> shardd.v1.PutStampedStep
-	13, // 9: shardd.v1.BatchRequest.steps:type_name -> shardd.v1.BatchStep
-	0,  // 10: shardd.v1.ScanRequest.read:type_name -> shardd.v1.ReadOptions
-	23, // 11: shardd.v1.ScanResponse.rows:type_name -> shardd.v1.Row
-	0,  // 12: shardd.v1.CountRequest.read:type_name -> shardd.v1.ReadOptions
-	13, // 13: shardd.v1.CommitRequest.steps:type_name -> shardd.v1.BatchStep
-	13, // 14: shardd.v1.ClaimRequest.steps:type_name -> shardd.v1.BatchStep
-	3,  // 15: shardd.v1.KVService.Get:input_type -> shardd.v1.GetRequest
-	5,  // 16: shardd.v1.KVService.MultiGet:input_type -> shardd.v1.MultiGetRequest
-	7,  // 17: shardd.v1.KVService.Put:input_type -> shardd.v1.PutRequest
-	9,  // 18: shardd.v1.KVService.Delete:input_type -> shardd.v1.DeleteRequest
-	11, // 19: shardd.v1.KVService.DeleteRange:input_type -> shardd.v1.DeleteRangeRequest
-	20, // 20: shardd.v1.KVService.Batch:input_type -> shardd.v1.BatchRequest
-	22, // 21: shardd.v1.KVService.Scan:input_type -> shardd.v1.ScanRequest
-	25, // 22: shardd.v1.KVService.Count:input_type -> shardd.v1.CountRequest
-	27, // 23: shardd.v1.KVService.Estimate:input_type -> shardd.v1.EstimateRequest
-	1,  // 24: shardd.v1.KVService.Begin:input_type -> shardd.v1.BeginRequest
-	29, // 25: shardd.v1.KVService.Commit:input_type -> shardd.v1.CommitRequest
-	31, // 26: shardd.v1.KVService.Claim:input_type -> shardd.v1.ClaimRequest
-	4,  // 27: shardd.v1.KVService.Get:output_type -> shardd.v1.GetResponse
-	6,  // 28: shardd.v1.KVService.MultiGet:output_type -> shardd.v1.MultiGetResponse
-	8,  // 29: shardd.v1.KVService.Put:output_type -> shardd.v1.PutResponse
-	10, // 30: shardd.v1.KVService.Delete:output_type -> shardd.v1.DeleteResponse
-	12, // 31: shardd.v1.KVService.DeleteRange:output_type -> shardd.v1.DeleteRangeResponse
-	21, // 32: shardd.v1.KVService.Batch:output_type -> shardd.v1.BatchResponse
-	24, // 33: shardd.v1.KVService.Scan:output_type -> shardd.v1.ScanResponse
-	26, // 34: shardd.v1.KVService.Count:output_type -> shardd.v1.CountResponse
-	28, // 35: shardd.v1.KVService.Estimate:output_type -> shardd.v1.EstimateResponse
-	2,  // 36: shardd.v1.KVService.Begin:output_type -> shardd.v1.BeginResponse
-	30, // 37: shardd.v1.KVService.Commit:output_type -> shardd.v1.CommitResponse
-	32, // 38: shardd.v1.KVService.Claim:output_type -> shardd.v1.ClaimResponse
-	27, // [27:39] is the sub-list for method output_type
-	15, // [15:27] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	15, // 9: shardd.v1.BatchStep.index_stamped:type_name -> shardd.v1.IndexStampedStep
+	13, // 10: shardd.v1.BatchRequest.steps:type_name -> shardd.v1.BatchStep
+	0,  // 11: shardd.v1.ScanRequest.read:type_name -> shardd.v1.ReadOptions
+	24, // 12: shardd.v1.ScanResponse.rows:type_name -> shardd.v1.Row
+	0,  // 13: shardd.v1.CountRequest.read:type_name -> shardd.v1.ReadOptions
+	13, // 14: shardd.v1.CommitRequest.steps:type_name -> shardd.v1.BatchStep
+	13, // 15: shardd.v1.ClaimRequest.steps:type_name -> shardd.v1.BatchStep
+	35, // 16: shardd.v1.LockRequest.first:type_name -> shardd.v1.LockRange
+	36, // 17: shardd.v1.LockRequest.protect:type_name -> shardd.v1.Protect
+	13, // 18: shardd.v1.Protect.steps:type_name -> shardd.v1.BatchStep
+	23, // 19: shardd.v1.Protect.scan:type_name -> shardd.v1.ScanRequest
+	24, // 20: shardd.v1.LockResponse.rows:type_name -> shardd.v1.Row
+	3,  // 21: shardd.v1.KVService.Get:input_type -> shardd.v1.GetRequest
+	5,  // 22: shardd.v1.KVService.MultiGet:input_type -> shardd.v1.MultiGetRequest
+	7,  // 23: shardd.v1.KVService.Put:input_type -> shardd.v1.PutRequest
+	9,  // 24: shardd.v1.KVService.Delete:input_type -> shardd.v1.DeleteRequest
+	11, // 25: shardd.v1.KVService.DeleteRange:input_type -> shardd.v1.DeleteRangeRequest
+	21, // 26: shardd.v1.KVService.Batch:input_type -> shardd.v1.BatchRequest
+	23, // 27: shardd.v1.KVService.Scan:input_type -> shardd.v1.ScanRequest
+	26, // 28: shardd.v1.KVService.Count:input_type -> shardd.v1.CountRequest
+	28, // 29: shardd.v1.KVService.Estimate:input_type -> shardd.v1.EstimateRequest
+	1,  // 30: shardd.v1.KVService.Begin:input_type -> shardd.v1.BeginRequest
+	30, // 31: shardd.v1.KVService.Commit:input_type -> shardd.v1.CommitRequest
+	32, // 32: shardd.v1.KVService.Claim:input_type -> shardd.v1.ClaimRequest
+	34, // 33: shardd.v1.KVService.Lock:input_type -> shardd.v1.LockRequest
+	4,  // 34: shardd.v1.KVService.Get:output_type -> shardd.v1.GetResponse
+	6,  // 35: shardd.v1.KVService.MultiGet:output_type -> shardd.v1.MultiGetResponse
+	8,  // 36: shardd.v1.KVService.Put:output_type -> shardd.v1.PutResponse
+	10, // 37: shardd.v1.KVService.Delete:output_type -> shardd.v1.DeleteResponse
+	12, // 38: shardd.v1.KVService.DeleteRange:output_type -> shardd.v1.DeleteRangeResponse
+	22, // 39: shardd.v1.KVService.Batch:output_type -> shardd.v1.BatchResponse
+	25, // 40: shardd.v1.KVService.Scan:output_type -> shardd.v1.ScanResponse
+	27, // 41: shardd.v1.KVService.Count:output_type -> shardd.v1.CountResponse
+	29, // 42: shardd.v1.KVService.Estimate:output_type -> shardd.v1.EstimateResponse
+	2,  // 43: shardd.v1.KVService.Begin:output_type -> shardd.v1.BeginResponse
+	31, // 44: shardd.v1.KVService.Commit:output_type -> shardd.v1.CommitResponse
+	33, // 45: shardd.v1.KVService.Claim:output_type -> shardd.v1.ClaimResponse
+	37, // 46: shardd.v1.KVService.Lock:output_type -> shardd.v1.LockResponse
+	34, // [34:47] is the sub-list for method output_type
+	21, // [21:34] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_kv_proto_init() }
@@ -2738,8 +3193,9 @@ func file_shardd_v1_kv_proto_init() {
 		(*BatchStep_Check)(nil),
 		(*BatchStep_Modify)(nil),
 		(*BatchStep_PutStamped)(nil),
+		(*BatchStep_IndexStamped)(nil),
 	}
-	file_shardd_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
+	file_shardd_v1_kv_proto_msgTypes[16].OneofWrappers = []any{
 		(*ModifyStep_Put)(nil),
 		(*ModifyStep_Touch)(nil),
 		(*ModifyStep_Add)(nil),
@@ -2749,7 +3205,7 @@ func file_shardd_v1_kv_proto_init() {
 		(*ModifyStep_PutIfGreater)(nil),
 		(*ModifyStep_AddBinary)(nil),
 	}
-	file_shardd_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
+	file_shardd_v1_kv_proto_msgTypes[20].OneofWrappers = []any{
 		(*CheckStep_Absent)(nil),
 		(*CheckStep_Present)(nil),
 		(*CheckStep_Version)(nil),
@@ -2761,7 +3217,7 @@ func file_shardd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_kv_proto_rawDesc), len(file_shardd_v1_kv_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,6 +31,7 @@ const (
 	KVService_Begin_FullMethodName       = "/shardd.v1.KVService/Begin"
 	KVService_Commit_FullMethodName      = "/shardd.v1.KVService/Commit"
 	KVService_Claim_FullMethodName       = "/shardd.v1.KVService/Claim"
+	KVService_Lock_FullMethodName        = "/shardd.v1.KVService/Lock"
 )
 
 // KVServiceClient is the client API for KVService service.
@@ -107,10 +108,16 @@ type KVServiceClient interface {
 	// time since the first read, and takes no locks unless there is a claim or a request_id. Reads without a common
 	// state_token may be inconsistent until Commit succeeds.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
-	// Claim lets a transaction succeed after repeated conflicts: other writers of its keys wait until its next Commit.
-	// Call it after the second and each later ABORTED, before you read again. A claim can be lost without notice, in which
-	// case the transaction may need another run.
+	// Claim makes other writers of some keys wait until the next Commit of a transaction. Prefer Lock with protect, which
+	// also helps a transaction whose keys change from run to run.
 	Claim(ctx context.Context, in *ClaimRequest, opts ...grpc.CallOption) (*ClaimResponse, error)
+	// Lock locks keys for a transaction and reads their present rows, as SELECT FOR UPDATE does. Other locks and writes of
+	// the keys wait until Commit, but reads do not. Transactions get their turns in the order of their first locks.
+	//
+	// No order of calls deadlocks: while a transaction waits, an older one may take the keys that it has. A lock is also lost
+	// in an election or a split, or if it is not renewed. Commit checks the reads anyway, so that only causes ABORTED.
+	// A transaction must make its calls of Lock and Commit one after the other.
+	Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallOption) (*LockResponse, error)
 }
 
 type kVServiceClient struct {
@@ -241,6 +248,16 @@ func (c *kVServiceClient) Claim(ctx context.Context, in *ClaimRequest, opts ...g
 	return out, nil
 }
 
+func (c *kVServiceClient) Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallOption) (*LockResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LockResponse)
+	err := c.cc.Invoke(ctx, KVService_Lock_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // KVServiceServer is the server API for KVService service.
 // All implementations must embed UnimplementedKVServiceServer
 // for forward compatibility.
@@ -315,10 +332,16 @@ type KVServiceServer interface {
 	// time since the first read, and takes no locks unless there is a claim or a request_id. Reads without a common
 	// state_token may be inconsistent until Commit succeeds.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
-	// Claim lets a transaction succeed after repeated conflicts: other writers of its keys wait until its next Commit.
-	// Call it after the second and each later ABORTED, before you read again. A claim can be lost without notice, in which
-	// case the transaction may need another run.
+	// Claim makes other writers of some keys wait until the next Commit of a transaction. Prefer Lock with protect, which
+	// also helps a transaction whose keys change from run to run.
 	Claim(context.Context, *ClaimRequest) (*ClaimResponse, error)
+	// Lock locks keys for a transaction and reads their present rows, as SELECT FOR UPDATE does. Other locks and writes of
+	// the keys wait until Commit, but reads do not. Transactions get their turns in the order of their first locks.
+	//
+	// No order of calls deadlocks: while a transaction waits, an older one may take the keys that it has. A lock is also lost
+	// in an election or a split, or if it is not renewed. Commit checks the reads anyway, so that only causes ABORTED.
+	// A transaction must make its calls of Lock and Commit one after the other.
+	Lock(context.Context, *LockRequest) (*LockResponse, error)
 	mustEmbedUnimplementedKVServiceServer()
 }
 
@@ -364,6 +387,9 @@ func (UnimplementedKVServiceServer) Commit(context.Context, *CommitRequest) (*Co
 }
 func (UnimplementedKVServiceServer) Claim(context.Context, *ClaimRequest) (*ClaimResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Claim not implemented")
+}
+func (UnimplementedKVServiceServer) Lock(context.Context, *LockRequest) (*LockResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Lock not implemented")
 }
 func (UnimplementedKVServiceServer) mustEmbedUnimplementedKVServiceServer() {}
 func (UnimplementedKVServiceServer) testEmbeddedByValue()                   {}
@@ -602,6 +628,24 @@ func _KVService_Claim_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KVService_Lock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LockRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServiceServer).Lock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KVService_Lock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServiceServer).Lock(ctx, req.(*LockRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // KVService_ServiceDesc is the grpc.ServiceDesc for KVService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -656,6 +700,10 @@ var KVService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Claim",
 			Handler:    _KVService_Claim_Handler,
+		},
+		{
+			MethodName: "Lock",
+			Handler:    _KVService_Lock_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -69,9 +69,9 @@ func TestTheHowToShowsTheCodeOfTheExamples(t *testing.T) {
 		}
 		return string(b)
 	}
-	code := read("bank.go") + read("../documents/store.go") + read("../queue/queue.go") + read("../../example_test.go")
+	code := read("bank.go") + read("../documents/store.go") + read("../queue/jobs/jobs.go") + read("../../example_test.go")
 	unindent := strings.NewReplacer("\t", "").Replace
-	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read("../../../docs/howto/transactions.md"), -1)
+	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read("../../../docs/howto/transactions.md")+read("../../../docs/howto/queue.md"), -1)
 	if len(blocks) < 3 {
 		t.Errorf("%d blocks of Go, want one for each pattern", len(blocks))
 	}

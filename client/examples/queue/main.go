@@ -1,4 +1,4 @@
-// Queue shows a work queue on Shardd. It enqueues three jobs under examples/queue/ and processes them.
+// Queue shows a job queue on Shardd. It enqueues three jobs under examples/queue/, cancels one, and runs the others.
 package main
 
 import (
@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/examples/queue/jobs"
 )
 
 func main() {
@@ -32,23 +33,21 @@ func run(ctx context.Context, endpoints []string, out io.Writer, opts ...client.
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 
-	q := NewQueue(db, "examples/queue/", 30*time.Second)
-	for _, body := range []string{"resize a.png", "resize b.png", "send mail"} {
-		if err := q.Enqueue(ctx, []byte(body)); err != nil {
+	q := jobs.New(db, "examples/queue/")
+	for _, job := range []jobs.Job{{ID: "a", Body: "resize a.png"}, {ID: "b", Body: "resize b.png"}, {ID: "c", Body: "send mail"}} {
+		if err := q.Enqueue(ctx, job); err != nil {
 			return err
 		}
 	}
-	for {
-		job, err := q.Claim(ctx)
-		if errors.Is(err, ErrEmpty) {
-			return nil
-		}
-		if err != nil {
+	err = q.Cancel(ctx, "b")
+	for err == nil {
+		err = q.Work(ctx, func(_ *client.Txn, job jobs.Job) error {
+			_, err := fmt.Fprintf(out, "working on: %s\n", job.Body)
 			return err
-		}
-		fmt.Fprintf(out, "working on: %s\n", job.Body)
-		if err := q.Ack(ctx, job); err != nil {
-			return err
-		}
+		})
 	}
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
+	return err
 }

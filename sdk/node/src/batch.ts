@@ -128,6 +128,12 @@ export abstract class Writes {
     };
   }
 
+  /** Stores under a key the key that the latest putStamped gets. Own reads and later steps cannot use that value. */
+  indexStamped(key: Data, options?: TtlOptions): this {
+    if (this.#stampedPuts === 0) throw new InvalidError("indexStamped needs a putStamped before it");
+    return this.#step({ case: "indexStamped", value: { key: this.span.key(key), ttlMs: ttlOf(options) } });
+  }
+
   /** Removes a key, which need not exist. */
   delete(key: Data, options?: NoOptions): this {
     return this.#step({ case: "delete", value: { key: this.span.key(key) } }, options);

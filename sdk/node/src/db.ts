@@ -6,13 +6,14 @@ import { isAddress } from "./endpoints.js";
 import { InvalidError, type OutcomeUnknownError } from "./errors.js";
 import type { OnCall } from "./hook.js";
 import { Lock, type LockOptions } from "./lock.js";
+import type { Kind } from "./locking.js";
 import { CALL_OPTIONS, kv, Nodes } from "./nodes.js";
 import { MAX_KEYS, type Mode, Reader, type Scan, SCAN_OPTIONS, toMode, toScan } from "./reads.js";
 import { unsettled } from "./retry.js";
 import { Keys, Span } from "./span.js";
 import { changes, EagerWatch, type Event, follow, watch } from "./streams.js";
 import { Tls } from "./tls.js";
-import { type Kind, type Run, Transaction, update } from "./transaction.js";
+import { type Run, Transaction, update } from "./transaction.js";
 import type { CallOptions, Committed, Count, Data, Limits, Operation, ReadOptions, Row, ScanOptions } from "./values.js";
 import { checkOptions, toBuffer, toBytes, toCommitted, toFlag, toMillis, toRow, toVersion } from "./values.js";
 

@@ -34,7 +34,7 @@ const METHODS = new Map<DescMethod, Call_Method>([
   [kv.batch, Call_Method.BATCH],
   [kv.begin, Call_Method.BEGIN],
   [kv.commit, Call_Method.COMMIT],
-  [kv.claim, Call_Method.CLAIM],
+  [kv.lock, Call_Method.LOCK],
 ]);
 
 export interface Settings {

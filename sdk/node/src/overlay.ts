@@ -20,7 +20,7 @@ export class Overlay {
       const span = Span.ofBounds(step.value);
       this.#cleared = [...this.#cleared, span].sort((a, b) => a.start.compare(b.start));
       for (const name of this.#steps.keys()) if (span.has(keyOf(name))) this.#steps.delete(name);
-    } else if (step.case === "put" || step.case === "delete" || step.case === "modify") {
+    } else if (step.case === "put" || step.case === "delete" || step.case === "modify" || step.case === "indexStamped") {
       const name = nameOf(toBuffer(step.value.key));
       const earlier = this.#steps.get(name);
       if (earlier && !replaces(write)) earlier.push(write);
@@ -65,13 +65,19 @@ export class Overlay {
   }
 
   /** Returns the row as the commit will leave it. */
-  row(key: Buffer, stored: Row | undefined): Row | undefined {
+  row(key: Buffer, stored: Row | undefined, keysOnly = false): Row | undefined {
     if (this.hides(key)) stored = undefined;
     const steps = this.#steps.get(nameOf(key));
     if (!steps) return stored;
     let value: Uint8Array | undefined = stored?.value;
     let expires = stored?.expires;
     for (const step of steps) {
+      if (step.step.case === "indexStamped") {
+        if (!keysOnly) throw new InvalidError(`the row ${quote(key)} holds a stamped key, which is known only after the commit`);
+        const { ttlMs } = step.step.value;
+        [value, expires] = [NO_BYTES, ttlMs > 0n ? new Date(Date.now() + Number(ttlMs)) : undefined];
+        continue;
+      }
       expires = expiryAfter(step, value !== undefined, expires);
       value = apply(value, step);
     }

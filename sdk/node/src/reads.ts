@@ -2,6 +2,7 @@
 
 import { InvalidError } from "./errors.js";
 import type { MultiGetResponse } from "./gen/kv_pb.js";
+import type { Protect } from "./locking.js";
 import { kv, type Nodes } from "./nodes.js";
 import { FIRST_LIMIT_MS } from "./retry.js";
 import { NO_BYTES, Span } from "./span.js";
@@ -47,7 +48,7 @@ export function toMode({ atFollower, staleMs }: ReadOptions = {}, latest = false
 }
 
 /** Returns the rows of the keys that a paged response covers. The response has those that exist, in the same order. */
-function rowsIn(response: MultiGetResponse, keys: Buffer[]): (Row | undefined)[] {
+export function rowsIn(response: Pick<MultiGetResponse, "rows" | "answered">, keys: Buffer[]): (Row | undefined)[] {
   let next = 0;
   return keys.slice(0, response.answered).map((key) => {
     const row = response.rows[next];
@@ -55,6 +56,12 @@ function rowsIn(response: MultiGetResponse, keys: Buffer[]): (Row | undefined)[]
     next++;
     return toRow(row);
   });
+}
+
+/** What the responses of all reads have. */
+export interface Page {
+  stateToken: Uint8Array;
+  readToken: Uint8Array;
 }
 
 /**
@@ -72,7 +79,7 @@ export class Reader {
   #timer: NodeJS.Timeout | undefined;
   #due = Infinity;
   #registered = false;
-  #ended = false;
+  protected ended = false;
 
   constructor(
     readonly nodes: Nodes,
@@ -91,10 +98,11 @@ export class Reader {
    * @param version The version of another reader's snapshot.
    */
   async begin(span: Span, limits: Limits, register = false, version = 0n): Promise<bigint> {
-    const response = await this.nodes.read(kv.begin, { ...span.bounds(), callerRenews: !register, version }, limits);
+    const request = { ...span.bounds(), callerRenews: !register, version, readTokens: this.readTokens };
+    const response = await this.nodes.read(kv.begin, request, limits);
     this.#registered = register;
     this.#use(response.stateToken);
-    if (this.#ended) this.end();
+    if (this.ended) this.end();
     return response.version;
   }
 
@@ -124,14 +132,25 @@ export class Reader {
   /** After an error, there is another renewal soon, or the reader finds out with its next read. */
   async #renew(): Promise<void> {
     const { signal } = this.limits;
-    if (this.#ended || this.nodes.interruption(signal)) return;
+    if (this.ended || this.nodes.interruption(signal)) return;
     this.#registered = true;
     this.#renewAfter(RENEW_EVERY_MS);
     await this.nodes.read(kv.begin, { stateToken: this.#token }, { timeoutMs: FIRST_LIMIT_MS, signal }).catch(() => undefined);
   }
 
   end(): void {
-    this.#ended = true;
+    this.ended = true;
+    this.#release();
+  }
+
+  /** Ends the snapshot, so that begin can fix another. */
+  protected dropSnapshot(): void {
+    this.#release();
+    this.#token = NO_BYTES;
+    this.#due = Infinity;
+  }
+
+  #release(): void {
     clearTimeout(this.#timer);
     if (!this.#registered) return;
     this.#registered = false;
@@ -143,9 +162,16 @@ export class Reader {
     return { ...this.mode, track: track ?? false, stateToken: this.#token, withExpiry: true };
   }
 
-  #note(response: { stateToken: Uint8Array; readToken: Uint8Array }, track = this.mode.track): void {
-    this.#use(response.stateToken);
-    if (track) this.readTokens.push(Buffer.from(response.readToken));
+  protected note<P extends Page>(page: P): P {
+    this.#use(page.stateToken);
+    if (page.readToken.length > 0) this.readTokens.push(Buffer.from(page.readToken));
+    return page;
+  }
+
+  /** Sends one request. The other arguments are for a transaction, which may first lock what is read. */
+  protected async fetch<P extends Page>(_what: Protect, _limits: Limits, send: () => Promise<P>, further: boolean): Promise<P> {
+    if (further) this.#requireToken();
+    return this.note(await send());
   }
 
   /** Without a token, the node would read a further page from the present. */
@@ -159,11 +185,9 @@ export class Reader {
     const renewal = this.renewIfDue();
     if (renewal) await renewal;
     while (rows.length < keys.length) {
-      if (rows.length > 0) this.#requireToken();
       const asked = keys.slice(rows.length, rows.length + MAX_KEYS);
-      const response = await this.nodes.read(kv.multiGet, { keys: asked, read: this.#options(track), paged: true }, limits);
-      this.#note(response, track);
-      rows.push(...rowsIn(response, asked));
+      const send = () => this.nodes.read(kv.multiGet, { keys: asked, read: this.#options(track), paged: true }, limits);
+      rows.push(...rowsIn(await this.fetch({ keys: asked }, limits, send, rows.length > 0), asked));
     }
     return rows;
   }
@@ -171,13 +195,12 @@ export class Reader {
   async count(span: Span, limits: Limits): Promise<Count> {
     const count = { rows: 0, bytes: 0 };
     await this.renewIfDue();
-    while (!span.empty) {
-      const page = await this.nodes.read(kv.count, { ...span.bounds(), read: this.#options() }, limits);
-      this.#note(page);
+    for (let first = true; !span.empty; first = false) {
+      const scan = span.bounds();
+      const page = await this.fetch({ scan }, limits, () => this.nodes.read(kv.count, { ...scan, read: this.#options() }, limits), !first);
       count.rows += Number(page.rows);
       count.bytes += Number(page.bytes);
       if (page.next.length === 0) break;
-      this.#requireToken();
       span = new Span(Buffer.from(page.next), span.end);
     }
     return count;
@@ -185,10 +208,8 @@ export class Reader {
 
   async *scan({ span, limit, reverse, keysOnly }: Scan, limits: Limits): AsyncGenerator<Row, void> {
     for (let first = true; !span.empty && limit > 0; first = false) {
-      if (!first) this.#requireToken();
-      const request = { ...span.bounds(), limit: Math.min(limit, PAGE_ROWS), reverse, keysOnly, read: this.#options() };
-      const page = await this.nodes.read(kv.scan, request, limits);
-      this.#note(page);
+      const scan = { ...span.bounds(), limit: Math.min(limit, PAGE_ROWS), reverse, keysOnly };
+      const page = await this.fetch({ scan }, limits, () => this.nodes.read(kv.scan, { ...scan, read: this.#options() }, limits), !first);
       limit -= page.rows.length;
       for (const row of page.rows) {
         const renewal = this.renewIfDue();

@@ -35,6 +35,7 @@ function writtenBy({ step }: BatchStep): Span[] {
     case "put":
     case "delete":
     case "modify":
+    case "indexStamped":
       return [Span.ofKey(toBuffer(step.value.key))];
     case "putStamped":
       return [Span.ofPrefix(toBuffer(step.value.prefix))];

@@ -1,26 +1,16 @@
 import { Writes } from "./batch.js";
 import { ConflictError, HistoryLostError, InvalidError } from "./errors.js";
 import type { BatchStep } from "./gen/kv_pb.js";
+import { type Kind, LONGEST_HOLD_MS, type Protect, TransactionReader } from "./locking.js";
 import { kv, type Nodes } from "./nodes.js";
 import { Overlay } from "./overlay.js";
-import { MAX_KEYS, Reader, type Scan, SCAN_OPTIONS, toScan } from "./reads.js";
-import { FIRST_LIMIT_MS } from "./retry.js";
-import { sleep } from "./signals.js";
+import { MAX_KEYS, rowsIn, type Scan, SCAN_OPTIONS, toScan } from "./reads.js";
 import { Keys, NO_BYTES, type Span, spanOf } from "./span.js";
-import { checkOptions, type Committed, type Count, type Data, type Limits, type NoOptions, type Row, type ScanOptions } from "./values.js";
+import type { Committed, Count, Data, Limits, NoOptions, Row, ScanOptions } from "./values.js";
+import { checkOptions, toRow } from "./values.js";
 
 /** The number of conflicts after which an update makes other writers wait. */
 const CLAIM_AFTER = 2;
-
-/** @internal */
-export interface Kind {
-  writable: boolean;
-  /** It belongs to update or read, which end it. */
-  managed: boolean;
-  /** See Reader.begin. */
-  register?: boolean;
-  version?: bigint | undefined;
-}
 
 /**
  * Reads one consistent snapshot with its own writes on top, and buffers the writes until it commits. Reads may run
@@ -28,14 +18,11 @@ export interface Kind {
  */
 export class Transaction extends Writes implements Disposable {
   /** @internal */
-  readonly reader: Reader;
+  readonly reader: TransactionReader;
   /** @internal */
   failure: { error: unknown } | undefined;
-  /** @internal */
-  claim: Uint8Array = NO_BYTES;
   readonly #overlay = new Overlay();
   readonly #kind: Kind;
-  #begun: Promise<bigint> | undefined;
   /** The number of reads that somebody is waiting for. */
   #reading = 0;
 
@@ -43,12 +30,16 @@ export class Transaction extends Writes implements Disposable {
   constructor(nodes: Nodes, span: Span, limits: Limits, kind: Kind) {
     super(span, "transaction");
     this.#kind = kind;
-    this.reader = new Reader(nodes, limits, { track: kind.writable });
+    this.reader = new TransactionReader(nodes, span, limits, kind);
+  }
+
+  #requireWritable(): void {
+    if (!this.#kind.writable) throw new InvalidError("this transaction can only read: use update or begin");
   }
 
   /** @internal */
   protected override push(step: BatchStep): void {
-    if (!this.#kind.writable) throw new InvalidError("this transaction can only read: use update or begin");
+    this.#requireWritable();
     super.push(step);
     this.#overlay.add(step);
   }
@@ -56,7 +47,7 @@ export class Transaction extends Writes implements Disposable {
   /** @internal */
   begin(limits: Limits): Promise<bigint> {
     this.requireOpen();
-    return (this.#begun ??= this.reader.begin(this.span, limits, this.#kind.register, this.#kind.version));
+    return this.reader.snapshot(limits);
   }
 
   /**
@@ -145,6 +136,56 @@ export class Transaction extends Writes implements Disposable {
   }
 
   /**
+   * Waits until no other transaction has locked the keys, locks them, and returns their present rows as getRows does. Other locks
+   * and writes of the keys then wait until this transaction ends.
+   *
+   * It fails with ConflictError after the timeout, or if an earlier read has changed, so lock before you read. No order of calls
+   * deadlocks, but a lock can be lost, which makes the commit conflict. One call may have 1,024 keys.
+   */
+  async lock(...keys: Data[]): Promise<(Row | undefined)[]> {
+    return (await this.#lock("lock", keys)) ?? [];
+  }
+
+  /** Is lock without waiting. If any of the keys is taken, it locks none and returns undefined. */
+  async tryLock(...keys: Data[]): Promise<(Row | undefined)[] | undefined> {
+    return await this.#lock("try-lock", keys);
+  }
+
+  #lock(operation: "lock" | "try-lock", keys: Data[]): Promise<(Row | undefined)[] | undefined> {
+    const wanted = this.span.keys(keys);
+    const overlay = this.#overlay.of(wanted);
+    return this.#locking(operation, async (limits) => {
+      if (wanted.length === 0) return [];
+      const response = await this.reader.lock({ keys: wanted, noWait: operation === "try-lock" }, limits);
+      if (!response.granted) return undefined;
+      const stored = [...rowsIn(response, wanted), ...(await this.reader.get(wanted.slice(response.answered), limits))];
+      return wanted.map((key, i) => overlay.row(key, stored[i]));
+    });
+  }
+
+  /**
+   * Locks and returns the first row of a range that no transaction has locked, not even this one, or returns undefined. It never
+   * waits for a lock, so many consumers can share a queue. The transaction depends only on that row.
+   */
+  async lockFirst(...keys: [] | [keys: Keys]): Promise<Row | undefined> {
+    const span = keys.length === 0 ? this.span : this.span.require(spanOf(keys[0]));
+    return await this.#locking("lock-first", async (limits) => {
+      while (!span.empty) {
+        const [stored] = (await this.reader.lock({ first: span.bounds() }, limits)).rows.map(toRow);
+        const row = stored && this.#overlay.row(stored.key, stored);
+        if (row ?? !stored) return row;
+      }
+      return undefined;
+    });
+  }
+
+  #locking<T>(operation: "lock" | "try-lock" | "lock-first", lock: (limits: Limits) => Promise<T>): Promise<T> {
+    this.#requireWritable();
+    this.requireOpen();
+    return this.#read(() => this.reader.nodes.hook.around(operation, this.reader.limits, lock));
+  }
+
+  /**
    * Iterates over a range, which is by default that of the transaction. It does not see writes made during the loop.
    * The transaction depends on each page of 1,000 rows that was fetched, so pass a limit if the loop stops early.
    */
@@ -164,7 +205,7 @@ export class Transaction extends Writes implements Disposable {
     try {
       await this.begin(limits);
       for await (const [key, stored] of this.#merge(scan, overlay, limits)) {
-        const row = overlay.row(key, stored);
+        const row = overlay.row(key, stored, scan.keysOnly);
         if (!row) continue;
         if (!stored) await this.reader.renewIfDue();
         this.#reading--;
@@ -216,24 +257,26 @@ export class Transaction extends Writes implements Disposable {
   /** @internal */
   async finish(limits: Limits): Promise<Committed> {
     this.requireOpen();
-    this.rollback();
-    if (this.failure) throw this.failure.error;
-    if (this.#reading > 0 && this.#kind.writable) {
-      // The writes that follow that read would be left out.
-      throw new InvalidError("the transaction still has a read in flight: await each one, which forEach(async ...) does not");
+    this.ended = true;
+    this.reader.end();
+    try {
+      if (this.failure) throw this.failure.error;
+      if (this.#reading > 0 && this.#kind.writable) {
+        // The writes that follow that read would be left out.
+        throw new InvalidError("the transaction still has a read in flight: await each one, which forEach(async ...) does not");
+      }
+      const { nodes, readTokens } = this.reader;
+      return await this.send(() => this.reader.commit((claim) => nodes.write(kv.commit, { readTokens, steps: this.steps, claim }, limits)));
+    } finally {
+      await this.reader.unlock();
     }
-    const { nodes, readTokens } = this.reader;
-    return this.send(() => {
-      const { steps, claim } = this;
-      this.claim = NO_BYTES; // the commit releases it
-      return nodes.write(kv.commit, { readTokens, steps, claim }, limits);
-    });
   }
 
-  /** Ends the transaction, and discards its writes. After commit, it does nothing. */
+  /** Ends the transaction, discards its writes and releases its locks. After commit, it does nothing. */
   rollback(): void {
     this.ended = true;
     this.reader.end();
+    void this.reader.unlock();
   }
 
   [Symbol.dispose](): void {
@@ -243,65 +286,49 @@ export class Transaction extends Writes implements Disposable {
 
 export type Run<T> = (tx: Transaction) => T | PromiseLike<T>;
 
-interface Claim {
-  readTokens: Uint8Array[];
-  steps: BatchStep[];
-  holdMs: number;
-}
-
 /** @internal */
 export async function update<T>(nodes: Nodes, span: Span, limits: Limits, run: Run<T>): Promise<T> {
   const deadline = performance.now() + limits.timeoutMs;
-  let claim: Claim | undefined;
-  for (let conflicts = 0, register = false; ; ) {
+  let earlier: Uint8Array = NO_BYTES;
+  let lost: Protect | undefined;
+  for (let conflicts = 0, tookMs = 0, keysChange = false, register = false; ; ) {
     const tx = new Transaction(nodes, span, limits, { writable: true, managed: true, register });
+    const { reader } = tx;
+    const [began, claims] = [performance.now(), conflicts >= CLAIM_AFTER];
+    let finishing = false;
     try {
-      if (claim) tx.claim = (await nodes.read(kv.claim, claim, limits)).claim;
-      const began = performance.now();
-      const result = await (claim ? runClaimed(tx, claim, deadline, run) : run(tx));
-      const took = performance.now() - began;
+      reader.earlier = earlier;
+      if (claims) await reader.claim(lost, keysChange, Math.ceil(Math.min(LONGEST_HOLD_MS, 1000 + 2 * tookMs)), deadline);
+      const result = await run(tx);
+      tookMs = Math.max(0, performance.now() - began - reader.waitedMs);
       await new Promise<void>((resolve) => {
         process.nextTick(resolve); // so that a callback whose read has just returned gets to its writes
       });
-      try {
-        await tx.finish(limits);
-        return result;
-      } catch (error) {
-        if (!(error instanceof ConflictError) || performance.now() >= deadline) throw error;
-        if (++conflicts >= CLAIM_AFTER) claim = claimOf(tx, took);
-      }
+      finishing = true;
+      await tx.finish(limits);
+      return result;
     } catch (error) {
-      // A read has lost its snapshot, so whatever the function has made of that does not count.
-      if (!(tx.failure?.error instanceof HistoryLostError) || performance.now() >= deadline) throw error;
-      register = true; // the function may have blocked the event loop, and so the renewals
+      // If a read has failed so, whatever the function has made of that does not count.
+      const cause = finishing ? error : tx.failure?.error;
+      if (!(cause instanceof ConflictError || cause instanceof HistoryLostError) || performance.now() >= deadline) throw error;
+      earlier = reader.earlier;
+      if (cause instanceof HistoryLostError) {
+        register = true; // the function may have blocked the event loop, and so the renewals
+      } else {
+        conflicts++;
+        lost = keysOf(tx);
+        keysChange ||= claims || reader.explicit;
+      }
     } finally {
       tx.rollback();
-      if (tx.claim.length > 0) {
-        await nodes.read(kv.commit, { claim: tx.claim }, { timeoutMs: FIRST_LIMIT_MS }, true).catch(() => undefined); // it runs out anyway
-      }
+      await reader.unlock();
     }
   }
 }
 
-function claimOf(tx: Transaction, tookMs: number): Claim {
-  const steps = tx.steps.filter(({ step }) => step.case !== "check"); // a claim on a lock would hold up its renewal
-  return { readTokens: tx.reader.readTokens, steps, holdMs: Math.ceil(Math.min(5000, 1000 + 2 * tookMs)) };
-}
-
-/** Runs the function, and renews its claim meanwhile. */
-async function runClaimed<T>(tx: Transaction, claim: Claim, deadline: number, run: Run<T>): Promise<T> {
-  const { nodes } = tx.reader;
-  const stop = new AbortController();
-  async function renew() {
-    while ((await sleep(claim.holdMs / 2, stop.signal, nodes.closed)) && performance.now() < deadline) {
-      tx.claim = (await nodes.read(kv.claim, { ...claim, claim: tx.claim }, { timeoutMs: FIRST_LIMIT_MS })).claim;
-    }
-  }
-  const renewing = renew().catch(() => undefined); // without the claim, the transaction may need another run
-  try {
-    return await run(tx);
-  } finally {
-    stop.abort();
-    await renewing;
-  }
+/** Returns what the next run should lock before it begins. */
+function keysOf({ reader, steps }: Transaction): Protect | undefined {
+  if (reader.explicit) return undefined; // it may have skipped to a key that the next run will not want
+  const writes = steps.filter(({ step }) => step.case !== "check"); // a claim on a lock would hold up its renewal
+  return { readTokens: reader.readTokens, steps: writes };
 }

@@ -55,7 +55,7 @@ export interface ReadOptions {
 export type Operation =
   | ("get" | "multi-get" | "scan" | "count" | "estimate" | "divide")
   | ("put" | "put-stamped" | "delete" | "delete-all" | "add" | "max" | "min" | "append" | "touch" | "batch" | "retry")
-  | ("update" | "read" | "begin" | "commit")
+  | ("update" | "read" | "begin" | "commit" | "try-lock" | "lock-first")
   | ("lock" | "release");
 
 /** What the hook onCall gets. */

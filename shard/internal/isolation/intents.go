@@ -77,11 +77,14 @@ func (l *locks) publishIntents(open []*Intent) {
 // Version returns the version that the batch must have.
 func (in *Intent) Version() uint64 { return in.version }
 
-func (in *Intent) conflictsWith(ops []byte) bool {
+func (in *Intent) conflictsWith(ops []byte) bool { return conflicts(ops, in.applied, &in.place.keys) }
+
+// conflicts reports whether any of some operations, which will get at least a given version, conflicts with a footprint.
+func conflicts(ops []byte, version uint64, with *wire.Footprint) bool {
 	var op wire.Op
 	for len(ops) > 0 {
 		_, ops, _ = wire.DecodeOp(ops, &op) // admitted
-		if keys := op.FootprintFrom(in.applied); keys.Conflicts(&in.place.keys) {
+		if keys := op.FootprintFrom(version); keys.Conflicts(with) {
 			return true
 		}
 	}

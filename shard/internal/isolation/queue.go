@@ -21,6 +21,7 @@ import (
 //	prepare  waits for everything but gets, and stays until its locks are published
 //	intent   is a Prepare that never waits, keeps gets waiting too, and stays until its batch is applied
 //	claim    waits like a write, and stays until its owner's write takes its place, or its time is over
+//	lock     is the claim of a transaction, and stays until its owner commits or releases it; see txnLock
 //
 // A lock whose Resolve has arrived keeps only some reads waiting; see resolveQueue. Under overload, the queue refuses the Prepares
 // and claims that it cannot serve before their deadlines; see pace.
@@ -44,6 +45,8 @@ type queue struct {
 		list  []*queued
 		bytes int64
 		timer *time.Timer // runs while the list is not empty
+
+		youngest uint64 // the highest born since the list was empty
 	}
 }
 
@@ -54,8 +57,8 @@ type queued struct {
 	keys      wire.Footprint
 	req       Request
 	since     time.Duration
-	attempt   wire.TxnID    // of a Prepare
-	owner     uint64        // of a claim, or of a Prepare that its coordinator may withdraw
+	attempt   wire.TxnID    // of a Prepare, or the one whose commit ends a lock
+	owner     uint64        // of a claim, or of the claim that a write uses; it can withdraw a Prepare
 	duration  time.Duration // of a claim
 	until     time.Duration // when a granted claim ends
 	passAt    time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
@@ -69,6 +72,15 @@ type queued struct {
 	gone      bool
 
 	onlyIntents bool // the read passes all participants
+
+	// See txnLock. Reads and intents have none of these.
+	lock       *txnLock  // nil for all other requests
+	born       uint64    // the lower, the older
+	held       []*queued // the locks that its owner had here when it arrived
+	holding    bool      // its sender may have locks, so it must not wait for one
+	spent      bool      // it is the write that has ended its owner's lock, and is on its way through the log
+	behindLock bool      // it waits for a lock, or for a request that does
+	preempts   bool      // it has passed a claim that ends if this request is granted
 
 	// What it was found waiting for. It is not compared with the others again while that is there.
 	behind *queued
@@ -119,7 +131,7 @@ func (e *queued) leastWait() time.Duration {
 func (q *queue) missesDeadlineLocked(at int, now time.Duration) bool {
 	e := q.mu.list[at]
 	needed := min(slices.Max(e.pace.turns[:])*3/2, now-e.since)
-	return e.stays() && e.req.Deadline-now < needed &&
+	return e.stays() && e.lastChance()-now < needed &&
 		slices.ContainsFunc(q.mu.list[at+1:], func(o *queued) bool { return o.behind == e && !o.gone })
 }
 
@@ -133,11 +145,18 @@ func (q *queue) tooLate() wire.Response {
 }
 
 func (e *queued) size() int64 {
-	return int64(256 + len(e.req.Raw) + 64*(len(e.keys.Reads)+len(e.keys.Writes)))
+	n := 384 + len(e.req.Raw) + 64*(len(e.keys.Reads)+len(e.keys.Writes))
+	if e.lock != nil {
+		n += cap(e.lock.steps) + len(e.lock.client)
+	}
+	return int64(n)
 }
 
-// stays reports whether the request keeps its place once it is granted.
+// stays reports whether the request takes a turn, and keeps its place meanwhile.
 func (e *queued) stays() bool { return e.code == wire.OpPrepare || e.code == wire.OpClaim }
+
+// endsLock reports whether the request is the plain write of a lock's owner. It keeps its place until it is applied.
+func (e *queued) endsLock() bool { return len(e.held) > 0 && !e.stays() }
 
 // yieldsTo reports whether e has to wait for o, which is granted or has come before it.
 func (e *queued) yieldsTo(o *queued) bool {
@@ -151,7 +170,7 @@ func (e *queued) yieldsTo(o *queued) bool {
 	case o.code == wire.OpScan && e.code != wire.OpPrepare:
 		return false
 	}
-	return e.keys.Conflicts(&o.keys)
+	return e.keys.Conflicts(&o.keys) || e.isExclusive() && o.isExclusive() && e.keys.Reads.Meets(o.keys.Reads)
 }
 
 // blockedLocked reports whether a request at a place in the list has to wait.
@@ -164,7 +183,7 @@ func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
 	if e.code == wire.OpPrepare && len(participants.Of(e.attempt)) > 0 {
 		at, e.behind = 0, nil // after a merge, those before it may be waiting for another participant of its own attempt
 	}
-	if e.behind != nil && !e.behind.gone ||
+	if e.behind != nil && !e.behind.gone && !e.passes(e.behind) ||
 		e.holder != nil && participants.Find(e.holder.ID, e.holder.Number) == e.holder && !q.passesLocked(e, e.holder) {
 		return true
 	}
@@ -173,10 +192,14 @@ func (q *queue) blockedLocked(e *queued, at int, now time.Duration) bool {
 	}
 	e.behind, e.holder = nil, nil
 	for i, o := range slices.Backward(q.mu.list) { // the last one in the way goes last
-		if !o.gone && (i < at || o.granted) && !(urgent && o.code == wire.OpClaim) && e.yieldsTo(o) {
+		if o.gone || (i >= at && !o.granted) || (urgent && o.code == wire.OpClaim) || !e.yieldsTo(o) {
+			continue
+		}
+		if !e.passes(o) {
 			e.behind = o
 			return true
 		}
+		e.preempts = e.preempts || e.takesFrom(o)
 	}
 	for _, p := range participants.Locked() {
 		if p.Locks.Conflicts(&e.keys) && !q.passesLocked(e, p) {
@@ -268,28 +291,37 @@ func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Respons
 		return s.replica.NotLeader(), false
 	case op.Code == wire.OpResolve || op.Code == wire.OpForget:
 		q.locks.resolves.add(op, req, now)
+		q.unlockCommitted(op)
 		q.advance()
 		return wire.Response{}, true
+	case op.IsLock() && len(op.Value) == 0:
+		q.unlock(op.Arg)
+		return wire.Response{Code: wire.OK}, false
+	case op.IsLock():
+		return q.addLock(op, req, now)
 	case op.Code == wire.OpClaim && len(op.Value) == 0:
 		q.giveUp(op.Arg)
 		return wire.Response{Code: wire.OK}, false
 	}
 	e := &queued{q: q, code: op.Code, req: req, since: now, follows: q.lastWrite.Load()}
-	applied := s.replica.Applied().Timestamp
+	next := s.nextVersion()
 	if op.Code == wire.OpClaim {
 		// A copy, since the claim outlives its request.
-		e.keys, e.owner, e.duration = wire.FootprintFrom(bytes.Clone(op.Steps()), applied), op.Arg, op.ClaimTime()
+		e.keys, e.duration, e.holding = wire.FootprintFrom(bytes.Clone(op.Steps()), next), op.ClaimTime(), op.Flags&wire.FlagHolding != 0
 	} else if op.Code == wire.OpPrepare {
 		p, _ := wire.DecodeParticipant(op.Value) // validated
-		e.keys, e.attempt, e.owner = wire.FootprintFrom(p.Steps, applied), p.ID, op.Arg
+		e.keys, e.attempt, e.holding = wire.FootprintFrom(p.Steps, next), p.ID, true
 	} else {
-		e.keys = op.FootprintFrom(applied)
+		e.keys, e.holding = op.FootprintFrom(next), op.Code.UsesClaim() && op.Arg != 0
+	}
+	if op.Code.UsesClaim() {
+		e.owner = op.Arg
 	}
 	ttl := op.RenewedTTL()
 	q.mu.Lock()
-	at := len(q.mu.list)
+	at := q.placeLocked(e, op.Steps())
 	var claim *queued
-	if op.Code.UsesClaim() && op.Arg != 0 {
+	if e.owner != 0 {
 		if claim = q.dropClaimLocked(op.Arg); claim != nil {
 			at, e.pace = 0, claim.pace // it has waited for its turn as the claim
 			if op.Code == wire.OpClaim {
@@ -302,6 +334,10 @@ func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Respons
 		e.passAt = q.passTimeLocked(e, ttl)
 	}
 	blocked := q.blockedLocked(e, at, now)
+	if blocked && e.mustNotWait() {
+		q.mu.Unlock()
+		return heldResponse(), false
+	}
 	if blocked && op.Flags&wire.FlagNoWait != 0 {
 		q.mu.Unlock()
 		return apply.Locked(e.holder), false
@@ -310,24 +346,31 @@ func (s *Shard) Write(op *wire.Op, req Request, now time.Duration) (wire.Respons
 		q.mu.Unlock()
 		return q.tooLate(), false
 	}
-	if e.granted = !blocked; e.granted && claim == nil {
+	if e.granted = !blocked; e.granted && claim == nil && len(e.held) == 0 {
 		e.pace.beginTurn(now)
 	}
 	// The write of a claim's owner keeps others back until it is in the inbox.
-	listed := blocked || e.stays() || at < len(q.mu.list)
+	stays := e.stays() || e.endsLock()
+	listed := blocked || stays || at < len(q.mu.list)
 	if listed && !q.insertLocked(e, at) {
 		q.mu.Unlock()
 		return s.replica.Store().Busy("lock-queue", fullMs), false
+	}
+	if !blocked {
+		q.preemptLocked(e)
 	}
 	q.mu.Unlock()
 	if !blocked {
 		e.propose(op, now)
 	}
-	if listed && !blocked && !e.stays() {
+	if listed && !blocked && !stays {
 		q.leave(e)
 	}
 	return wire.Response{}, true
 }
+
+// nextVersion returns the lowest version that a new write can get. A stamped put thus does not wait for a lock on the latest row.
+func (s *Shard) nextVersion() uint64 { return s.replica.Applied().Timestamp + 1 }
 
 // addRead lets a read wait for the locks that conflict with its keys.
 func (q *queue) addRead(e *queued, req Request) {
@@ -343,10 +386,24 @@ func (q *queue) addRead(e *queued, req Request) {
 	q.advance()
 }
 
+// fitsLocked reports whether the list has room for a request. Locks may last long, so they get only half of it. The commit of a lock's
+// owner always fits, because the requests that fill the list may be waiting for it.
+func (q *queue) fitsLocked(e *queued) bool {
+	s, n := q.shard.replica.Store(), len(q.mu.list)
+	inShard, inStore := q.mu.bytes+e.size(), s.Queued.Load()+e.size()
+	switch {
+	case e.lock != nil:
+		return (n < maxQueued/2 || len(e.held) == 1) && (n == 0 || inShard <= s.GroupQueue/2) && inStore <= s.StoreQueue/2
+	case e.granted && len(e.held) > 0 && e.code != wire.OpClaim:
+		return true
+	}
+	return n == 0 || n < maxQueued && inShard <= s.GroupQueue && inStore <= s.StoreQueue
+}
+
 // insertLocked puts a request into the list, unless that is full.
 func (q *queue) insertLocked(e *queued, at int) bool {
 	s := q.shard.replica.Store()
-	if n := len(q.mu.list); n >= maxQueued || n > 0 && (q.mu.bytes+e.size() > s.GroupQueue || s.Queued.Load()+e.size() > s.StoreQueue) {
+	if !q.fitsLocked(e) {
 		return false
 	}
 	q.mu.list, e.listed = slices.Insert(q.mu.list, at, e), true
@@ -359,11 +416,11 @@ func (q *queue) insertLocked(e *queued, at int) bool {
 	return true
 }
 
-// dropClaimLocked ends the claims of an owner, and returns the one that was granted, or nil.
+// dropClaimLocked ends the claims of an owner that are no locks, and returns the one that was granted, or nil.
 func (q *queue) dropClaimLocked(owner uint64) (granted *queued) {
 	for _, e := range q.mu.list {
 		switch {
-		case e.code != wire.OpClaim || e.owner != owner || e.gone:
+		case e.code != wire.OpClaim || e.lock != nil || e.owner != owner || e.gone:
 		case e.granted:
 			e.gone, granted = true, e
 		default:
@@ -394,7 +451,7 @@ func (q *queue) look() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if len(q.mu.list) == 0 {
-		q.mu.list, q.mu.timer = nil, nil
+		q.mu.list, q.mu.timer, q.mu.youngest = nil, nil, 0
 	} else {
 		q.mu.timer.Reset(queueLook)
 	}
@@ -410,7 +467,7 @@ func (q *queue) advance() {
 	}
 	now, status := s.Clock.Boot(), r.replica.Status()
 	leads, version := status.Leads, status.Epoch
-	var ready, ended, late []*queued
+	var ready, ended, late, refused, polled []*queued
 	readWaits := false
 	for _, e := range q.mu.list {
 		e.gone = e.gone || e.until != 0 && (now >= e.until || !leads)
@@ -420,18 +477,26 @@ func (q *queue) advance() {
 	}
 	for i, e := range q.mu.list {
 		switch {
-		case e.gone, e.granted:
+		case e.gone, e.granted, e.isParked():
+		case e.lock != nil && leads && (now >= e.req.Deadline || e.withdrawn || e.req.Epoch != version):
+			e.park(now, !e.withdrawn && e.req.Epoch == version)
+			polled = append(polled, e)
 		case !leads || now >= e.req.Deadline || e.withdrawn: // a follower hears of a Resolve late
 			e.gone, ended = true, append(ended, e)
 		case e.req.Epoch == version && q.blockedLocked(e, i, now): // an old route is refused further on
 			readWaits = readWaits || e.code.IsRead() && e.holder != nil && q.locks.resolves.commits(e.holder.ID)
+			if e.mustNotWait() {
+				e.gone, refused = true, append(refused, e)
+			}
 		case q.missesDeadlineLocked(i, now):
 			e.gone, late = true, append(late, e)
 		default:
-			if e.stays() {
+			if e.stays() && len(e.held) == 0 {
 				e.pace.beginTurn(now)
 			}
-			e.granted, e.gone, e.behind, ready = true, !e.stays(), nil, append(ready, e)
+			q.preemptLocked(e)
+			e.granted, e.gone = true, !e.stays() && !e.endsLock()
+			e.behind, e.behindLock, ready = nil, false, append(ready, e)
 		}
 	}
 	before := q.mu.bytes
@@ -451,6 +516,12 @@ func (q *queue) advance() {
 	for _, e := range late {
 		s.Waited(e.code, now-e.since)
 		r.complete(e.req.Waiter, e.req.ID, q.tooLate())
+	}
+	for _, e := range refused {
+		r.complete(e.req.Waiter, e.req.ID, heldResponse())
+	}
+	for _, e := range polled {
+		r.complete(e.req.Waiter, e.req.ID, e.lock.refusal)
 	}
 	for _, e := range ended {
 		resp := r.replica.NotLeader()
@@ -478,7 +549,7 @@ func (q *queue) advance() {
 // propose hands a granted write to the replica, or answers it.
 func (e *queued) propose(op *wire.Op, now time.Duration) {
 	q, waiter := e.q, e.req.Waiter
-	if e.stays() {
+	if e.stays() || e.endsLock() {
 		waiter = e
 	}
 	if e.code == wire.OpClaim && q.unapplied.Load() > max(e.follows, q.lastQueued.Load()) {
@@ -492,16 +563,21 @@ func (e *queued) propose(op *wire.Op, now time.Duration) {
 		q.shard.complete(waiter, e.req.ID, resp)
 	} else if e.listed && !e.stays() {
 		q.lastQueued.Store(q.lastWrite.Load())
+		if e.endsLock() {
+			q.spend(e)
+		}
 	}
 }
 
-// Complete implements Waiter for a granted Prepare or claim.
+// Complete implements Waiter for a granted request that has kept its place.
 func (e *queued) Complete(req uint64, resp wire.Response) {
 	q := e.q
-	if resp.Code == wire.OK && e.follows >= q.unapplied.Load() {
+	if resp.Code == wire.OK && e.follows >= q.unapplied.Load() && (e.lock == nil || !e.lock.unlogged) {
 		q.unapplied.Store(e.follows + 1)
 	}
-	if e.code == wire.OpClaim && resp.Code == wire.OK {
+	if e.lock != nil && resp.Code == wire.OK {
+		resp.Arg, resp.Payload = q.beginLock(e), e.lock.choice
+	} else if e.code == wire.OpClaim && resp.Code == wire.OK {
 		q.mu.Lock()
 		e.until = q.shard.replica.Store().Clock.Boot() + e.duration
 		q.mu.Unlock()
@@ -518,17 +594,40 @@ func (q *queue) leave(e *queued) {
 	q.advance()
 }
 
-// Waiters calls visit for the requests in the queue, the first one first.
-func (s *Shard) Waiters(visit func(op wire.OpCode, keys wire.Footprint, since time.Duration, granted bool)) {
+// Place describes a request in the queue.
+type Place struct {
+	Op      wire.OpCode
+	Keys    wire.Footprint // must not be changed
+	Since   time.Duration  // on Clock.Boot
+	Granted bool           // it has its turn: a claim that holds, or a Prepare on its way through the log
+
+	// Txn names the transaction of a lock, and is 0 for other requests. Unlike the owner, it gives no power over the lock.
+	Txn      uint64
+	Client   string // of a lock
+	WaitsFor uint64 // the Txn of the lock that is in the way, or 0
+}
+
+// Places returns the requests in the queue, the first one first.
+func (s *Shard) Places() (places []Place) {
 	l := s.locks.Load()
 	if l == nil || l.queue.length.Load() == 0 {
-		return
+		return nil
 	}
 	l.queue.mu.Lock()
 	defer l.queue.mu.Unlock()
+	waitsFor := make(map[*queued]uint64)
 	for _, e := range l.queue.mu.list {
-		if !e.gone {
-			visit(e.code, e.keys, e.since, e.granted)
+		if e.gone || e.spent {
+			continue
 		}
+		p := Place{Op: e.code, Keys: e.keys, Since: e.since, Granted: e.granted, WaitsFor: waitsFor[e.behind]}
+		if o := e.behind; o != nil && o.lock != nil && o.granted {
+			p.WaitsFor = o.born
+		}
+		if e.lock != nil {
+			p.Txn, p.Client = e.born, e.lock.client
+		}
+		waitsFor[e], places = p.WaitsFor, append(places, p)
 	}
+	return places
 }

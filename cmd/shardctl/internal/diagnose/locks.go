@@ -37,12 +37,13 @@ only reads.
 
   held        BATCH holds the lock; the node COORDINATOR runs the batch for CLIENT
   preparing   the lock is being replicated through the shard's Raft log
-  claimed     a transaction has reserved the key after conflicts, for at most 5 s; only writers wait
+  locked      CLIENT's open transaction BATCH has locked the key; only writers and other locks wait
+  claimed     a batch has reserved the key after conflicts, for at most 5 s; only writers wait
   put waits   a request waits for BATCH; if no batch is shown, it waits for a claim or an earlier request
 
-If a coordinator dies, the shards resolve its batches within seconds. A lock that lasts longer belongs to a batch that
-involves a shard without a quorum. No command can break such a lock, because the batch may have committed. Bring that
-shard back instead.
+A transaction loses its locks 5 s after its client has died. If a coordinator dies, the shards resolve its batches
+within seconds. A held lock that lasts longer belongs to a batch that involves a shard without a quorum. No command can
+break such a lock, because the batch may have committed. Bring that shard back instead.
 
 One reachable endpoint is enough. Keys that you may not read are hidden, and only admins see the clients.`,
 		Example: "  shardctl locks\n  shardctl locks s12 -o json\n  shardctl locks --key account/ada",
@@ -99,6 +100,7 @@ type lockJSON struct {
 	Keys        []lockedKeysJSON `json:"keys"`
 	MoreKeys    uint32           `json:"more_keys"`
 	Batch       string           `json:"batch,omitempty"`
+	Transaction string           `json:"transaction,omitempty"` // that holds or wants the lock
 	Coordinator string           `json:"coordinator,omitempty"`
 	Client      string           `json:"client,omitempty"`
 }
@@ -121,6 +123,9 @@ func toLockJSON(l *sharddv1.Lock) lockJSON {
 	j := lockJSON{Shard: render.ShardName(l.GetShardId()), SeenBy: render.NodeName(l.GetNodeId()), Leader: l.GetLeader(), State: l.GetState(),
 		Operation: l.GetOperation(), AgeMS: l.GetAgeMs(), Keys: render.ListOf(l.GetKeys(), toLockedKeysJSON), MoreKeys: l.GetMoreKeys(),
 		Client: l.GetClient()}
+	if l.GetTransactionId() != 0 {
+		j.Transaction = fmt.Sprintf("%016x", l.GetTransactionId())
+	}
 	if l.GetBatchId() != 0 {
 		j.Batch = fmt.Sprintf("%016x", l.GetBatchId())
 	}

@@ -136,6 +136,7 @@ var stepOperands = map[string][]string{
 	"put": {"key", "value"}, "del": {"key"}, "del-prefix": {"prefix"}, "del-range": {"start", "end"},
 	"add": {"key", "number"}, "max": {"key", "number"}, "min": {"key", "number"},
 	"append": {"key", "value"}, "put-if-greater": {"key", "value"}, "touch": {"key", "ttl"}, "put-stamped": {"prefix", "value"},
+	"index-stamped": {"key"},
 }
 
 // stepHelp lists the verbs in the help text of `shardctl txn`.
@@ -148,7 +149,8 @@ const stepHelp = `  if-absent KEY            put KEY VALUE
   max KEY NUMBER           put-if-greater KEY VALUE    (compares bytes; fails like a condition)
   min KEY NUMBER           touch KEY TTL               (sets the expiry of an existing key)
 
-  put-stamped PREFIX VALUE    (appends a stamp that grows with the order of commits, and prints the key)`
+  put-stamped PREFIX VALUE    (appends a stamp that grows with the order of commits, and prints the key)
+  index-stamped KEY           (stores the key of the last put-stamped under KEY)`
 
 // txnStep is one condition or write.
 type txnStep struct {
@@ -218,6 +220,8 @@ func (s txnStep) addTo(b *client.Batch, stamped *[]byte) {
 		b.Put(key, last)
 	case "put-stamped":
 		b.PutStamped(key, last, client.ReturnKey(stamped))
+	case "index-stamped":
+		b.IndexStamped(key)
 	case "add":
 		b.Add(key, s.operand)
 	case "max":

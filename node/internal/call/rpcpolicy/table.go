@@ -43,6 +43,7 @@ var table = map[string]Policy{
 	pb.KVService_Begin_FullMethodName:        {Allow: ByKeys},
 	pb.KVService_Commit_FullMethodName:       {Allow: ByKeys},
 	pb.KVService_Claim_FullMethodName:        {Allow: ByKeys},
+	pb.KVService_Lock_FullMethodName:         {Allow: ByKeys},
 	pb.CallService_Calls_FullMethodName:      {Allow: Principals}, // each call is checked by its own row
 	pb.RouteService_Lookup_FullMethodName:    {Allow: Principals, NarrowRoutes: true},
 	ClientStream:                             {Allow: Principals}, // each operation is checked by its keys

@@ -95,16 +95,21 @@ func readsAgain(req *pb.CommitRequest) bool {
 }
 
 // Commit implements KVService.
-func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.CommitResponse, error) {
+func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (_ *pb.CommitResponse, err error) {
 	m, err := k.s.cfg.Member()
 	if err != nil {
 		return nil, err
 	}
-	claim, err := decodeClaim(req.Claim)
+	locks, claim, err := heldBy(ctx, m, req.Claim)
 	if err != nil {
 		return nil, err
 	}
-	defer m.Router.Unclaim(ctx, claim)
+	defer func() {
+		m.Router.Unclaim(ctx, claim)
+		if rpc.OutcomeIn(err) != rpc.OutcomeUnknown { // a repeat of the request needs the locks
+			locks.Release(ctx)
+		}
+	}()
 	reads, err := DecodeReadTokens(req.ReadTokens)
 	if err != nil {
 		return nil, err
@@ -114,13 +119,13 @@ func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Comm
 	}
 	resp := &pb.CommitResponse{RequestIds: req.RequestId != ""}
 	if readsAgain(req) || len(reads)+len(req.Steps) == 0 {
-		return resp, confirm(withScanOwner(ctx), m.Router, reads, k.s.cfg.FirstKeys)
+		return resp, k.confirm(ctx, m.Router.Unchanged, reads)
 	}
 	steps, err := appendSteps(reads.Conditions(nil), req.Steps, suffixesOf(ctx, req.RequestId, req.Steps))
 	if err != nil {
 		return nil, err
 	}
-	res, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
+	res, err := k.run(ctx, locks.Commit, req.RequestId, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
 	switch {
 	case err != nil:
 		return nil, err
@@ -151,12 +156,15 @@ func aborted(what string) error {
 		what+" has changed since it was read: run the transaction again from its first read")
 }
 
-// confirm fails unless the reads were true together. It repeats n of them at a time, since their values come along.
-func confirm(ctx context.Context, r *router.Router, reads router.ReadSet, n int) error {
-	ctx, cancel := withDefaultTimeout(ctx)
+// checkFunc is Router.Unchanged, or a function like it.
+type checkFunc func(ctx context.Context, reads router.ReadSet, n int, afterPart func() error) (bool, error)
+
+// confirm fails unless the reads pass a check. That repeats only some of them at a time, since their values come along.
+func (k *kvService) confirm(ctx context.Context, check checkFunc, reads router.ReadSet) error {
+	ctx, cancel := withDefaultTimeout(withScanOwner(ctx))
 	defer cancel()
 	var refused error
-	same, err := r.Unchanged(ctx, reads, max(n, 1), func() error {
+	same, err := check(ctx, reads, max(k.s.cfg.FirstKeys, 1), func() error {
 		refused = heldResponseOf(ctx).resultArrived(ctx)
 		return refused
 	})

@@ -29,6 +29,7 @@ type inbound struct {
 	low               bool      // all writes and scans of the stream have low priority
 	owner             uint32    // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
 	name              string    // of the client; empty on a node's stream
+	address           string    // the same
 	seen              wire.Seen // the last of the stream, or zero
 	unordered         error     // why the writes of the frame cannot follow that
 	gets              bool      // the frame has a get to which long scans yield
@@ -94,6 +95,12 @@ func (in *inbound) parse(frame []byte, class rpc.Class) error {
 			renewal.Owner = in.name
 			p.op.Key = renewal.Op().Key
 		}
+		if p.op.IsLock() && len(p.op.Value) > 0 && p.refused == "" && class == rpc.ClassClient {
+			lock := wire.LockOf(&p.op)
+			lock.Client = in.address
+			p.op.Value = lock.Encode()
+			p.raw = p.op.Append(nil)
+		}
 		in.ops = append(in.ops, p)
 	}
 	return nil
@@ -105,7 +112,7 @@ func (in *inbound) release() {
 	in.tooMany.end()
 	in.tooLarge.end()
 	if cap(in.ops) > maxRetained {
-		*in = inbound{low: in.low, owner: in.owner, name: in.name, seen: in.seen}
+		*in = inbound{low: in.low, owner: in.owner, name: in.name, address: in.address, seen: in.seen}
 	}
 }
 

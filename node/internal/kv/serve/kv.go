@@ -73,7 +73,7 @@ func (k *kvService) do(ctx context.Context, id string, op wire.Op) (wire.Respons
 	if err != nil {
 		return wire.Response{}, err
 	}
-	resp, err := k.run(ctx, m, id, op)
+	resp, err := k.run(ctx, m.Router.Do, id, op)
 	if err != nil {
 		return resp, err
 	}
@@ -201,7 +201,7 @@ func (k *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	if req.RequestId != "" {
 		// A repeat may find other shards than the first attempt did. As one batch, the deletion has one result wherever they end.
 		step := wire.Sub{Code: wire.OpDeleteRange, Key: lo, Value: hi}
-		resp, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Value: step.Append(nil)})
+		resp, err := k.run(ctx, m.Router.Do, req.RequestId, wire.Op{Code: wire.OpBatch, Value: step.Append(nil)})
 		if err != nil {
 			return nil, err
 		}
@@ -239,10 +239,16 @@ func (k *kvService) Batch(ctx context.Context, req *pb.BatchRequest) (*pb.BatchR
 
 // appendSteps validates steps and encodes them behind those in buf.
 func appendSteps(buf []byte, steps []*pb.BatchStep, suffixes wire.Suffixes) ([]byte, error) {
+	var placeholder []byte // of the last stamped put
 	for i, step := range steps {
 		sub, err := subOf(step, &suffixes)
 		if err != nil {
 			return nil, invalid("step %d: %s", i, status.Convert(err).Message())
+		}
+		if sub.IsStamped() {
+			placeholder = sub.Key
+		} else if sub.IsIndex() {
+			sub.Value = placeholder
 		}
 		if err := sub.Validate(); err != nil {
 			return nil, invalid("step %d: %v", i, err)
@@ -283,6 +289,10 @@ func subOf(step *pb.BatchStep, suffixes *wire.Suffixes) (sub wire.Sub, err error
 		sub.Value, sub.Arg = s.PutStamped.GetValue(), s.PutStamped.GetTtlMs()
 		sub.Code = choose(sub.Arg == 0, wire.OpStampUntil, wire.OpStampFor)
 		sub.Key, err = suffixes.Placeholder(s.PutStamped.GetPrefix())
+	case *pb.BatchStep_IndexStamped:
+		sub.Arg = s.IndexStamped.GetTtlMs()
+		sub.Code = choose(sub.Arg == 0, wire.OpIndexUntil, wire.OpIndexFor)
+		sub.Key, err = userKey(s.IndexStamped.GetKey())
 	case *pb.BatchStep_Check:
 		if sub.Key, err = userKey(s.Check.GetKey()); err != nil {
 			return sub, err

@@ -47,7 +47,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 func unaryKind(method string) (traffic.Kind, bool) {
 	switch method {
 	case pb.KVService_Get_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Scan_FullMethodName,
-		pb.KVService_Count_FullMethodName, pb.KVService_Estimate_FullMethodName:
+		pb.KVService_Count_FullMethodName, pb.KVService_Estimate_FullMethodName, pb.KVService_Lock_FullMethodName:
 		return traffic.Read, true
 	case pb.KVService_Put_FullMethodName, pb.KVService_Delete_FullMethodName, pb.KVService_DeleteRange_FullMethodName,
 		pb.KVService_Batch_FullMethodName, pb.KVService_Commit_FullMethodName:

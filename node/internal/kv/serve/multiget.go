@@ -25,14 +25,12 @@ func (k *kvService) MultiGet(ctx context.Context, req *pb.MultiGetRequest) (*pb.
 	if len(req.Keys) > maxMultiGet {
 		return nil, invalid("the request has %d keys, but the limit is %d", len(req.Keys), maxMultiGet)
 	}
-	g := multiGet{r: m.Router, req: req, keys: make([][]byte, len(req.Keys)), first: k.s.cfg.FirstKeys}
+	g := multiGet{r: m.Router, req: req, first: k.s.cfg.FirstKeys}
 	if g.mode, err = readMode(req.Read); err != nil {
 		return nil, err
 	}
-	for i, key := range req.Keys {
-		if g.keys[i], err = userKey(key); err != nil {
-			return nil, err
-		}
+	if g.keys, err = userKeys(req.Keys); err != nil {
+		return nil, err
 	}
 	var state readState
 	if len(req.Read.GetStateToken()) > 0 && len(g.keys) > 0 {
@@ -56,6 +54,7 @@ type multiGet struct {
 	keys  [][]byte
 	mode  router.ReadMode
 	first int // keys of the first part
+	taken int // bytes of the response that its caller needs
 	grown int // how often the reservation has grown
 
 	// The parts of the last pass hold at each version from since up to until.
@@ -99,7 +98,7 @@ func (g *multiGet) run(ctx context.Context, state *router.State) (*pb.MultiGetRe
 
 // pass reads the keys once, as far as they fit into the response. at may be nil.
 func (g *multiGet) pass(ctx context.Context, at *router.State) (*pb.MultiGetResponse, error) {
-	req, resp, page, size, held := g.req, &pb.MultiGetResponse{}, page{}, 0, heldResponseOf(ctx)
+	req, resp, page, size, held := g.req, &pb.MultiGetResponse{}, page{bytes: g.taken}, 0, heldResponseOf(ctx)
 	track, answered, large := req.Read.GetTrack(), len(g.keys), 0
 	g.parts, g.since, g.until = 0, router.State{}, math.MaxUint64
 	var reads router.ReadSet

@@ -32,8 +32,12 @@ func checkRequestID(id string) error {
 	return nil
 }
 
+// sendFunc is Router.Do, or a function that calls it.
+type sendFunc func(context.Context, wire.Op) (wire.Response, error)
+
 // run runs an operation with the request id of its call, which may be empty. A failed condition is a response, not an error.
-func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (wire.Response, error) {
+func (k *kvService) run(ctx context.Context, send sendFunc, id string, op wire.Op) (wire.Response, error) {
+	op.SharesVersion = op.Code == wire.OpBatch && wire.CounterOf(op.Value) != nil
 	failure := statusOf
 	if id != "" {
 		if err := checkRequestID(id); err != nil {
@@ -55,7 +59,7 @@ func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (
 			return wire.Response{}, failure(err)
 		}
 	}
-	resp, err := m.Router.Do(ctx, op)
+	resp, err := send(ctx, op)
 	if err != nil {
 		return resp, failure(err)
 	}

@@ -153,12 +153,24 @@ func largestResponse(method string) int64 {
 	switch method {
 	case pb.KVService_Get_FullMethodName, pb.KVService_Count_FullMethodName:
 		return 2 << 20
-	case pb.KVService_Scan_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Estimate_FullMethodName:
+	case pb.KVService_Scan_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Estimate_FullMethodName,
+		pb.KVService_Lock_FullMethodName:
 		return 2 * pageBytes
 	case pb.ViewService_GetInView_FullMethodName, pb.ViewService_ScanView_FullMethodName:
 		return 4 << 20
 	}
 	return 0
+}
+
+// repeatsReads reports whether a request needs the memory of a MultiGet, although its response is small.
+func repeatsReads(req any) bool {
+	switch req := req.(type) {
+	case *pb.CommitRequest:
+		return readsAgain(req)
+	case *pb.BeginRequest:
+		return len(req.ReadTokens) > 0
+	}
+	return false
 }
 
 type heldResponseKey struct{}
@@ -172,7 +184,7 @@ func heldResponseOf(ctx context.Context) *heldResponse {
 // unary is the server's interceptor.
 func (a *responseBudget) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	most := largestResponse(info.FullMethod)
-	if c, ok := req.(*pb.CommitRequest); ok && readsAgain(c) {
+	if repeatsReads(req) {
 		most = largestResponse(pb.KVService_MultiGet_FullMethodName)
 	}
 	if most == 0 {
@@ -187,7 +199,9 @@ func (a *responseBudget) unary(ctx context.Context, req any, info *grpc.UnarySer
 	if scan, ok := req.(interface{ GetLimit() uint32 }); ok && (scan.GetLimit() == 0 || scan.GetLimit() > scanqueue.FewRows) {
 		h.isScan, h.scan = true, a.scans.Account(owner).Reservation()
 	}
-	if err := h.admit(ctx); err != nil {
+	if info.FullMethod == pb.KVService_Lock_FullMethodName { // its waiters must not use up the memory that the holder needs
+		h.yielded = true
+	} else if err := h.admit(ctx); err != nil {
 		return nil, err
 	}
 	h.slow = time.AfterFunc(responseSlow, h.yield)

@@ -57,7 +57,7 @@ func admit(ctx context.Context, f RowGuard, op *wire.Op, done doneFunc) doneFunc
 		return nil
 	}
 	return func(resp wire.Response, err error) {
-		if resp.Code == wire.ConditionFailed && len(origins) > 0 {
+		if resp.Code == wire.ConditionFailed && len(origins) > 0 && op.Code != wire.OpClaim {
 			failure := wire.FailureOf(resp.Payload)
 			failure.Step = origins[min(int(failure.Step), len(origins)-1)]
 			resp.Payload = failure.Encode()

@@ -9,6 +9,7 @@
 //	kv.go         KVService: each call goes through the node's router to the leader
 //	callservice.go, callstream.go  CallService: the calls of KVService on one shared stream
 //	commit.go     transactions in KVService
+//	lock.go       the locks of those transactions
 //	requestid.go  request ids, which make the writes of KVService idempotent
 //	token.go      the read tokens and claims that callers keep between the calls of a transaction
 //	responses.go    the memory limit for responses to unary reads

@@ -236,6 +236,10 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	if err != nil {
 		return nil, err
 	}
+	reads, err := DecodeReadTokens(req.ReadTokens)
+	if err != nil {
+		return nil, err
+	}
 	s := readState{keeper: keptByReads}
 	if req.CallerRenews {
 		s.keeper = keptByCaller
@@ -243,6 +247,9 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	s.State, err = m.Router.FindState(ctx, wire.Span{Start: lo, End: hi}, router.Need{Shareable: true, Version: req.Version})
 	if err != nil {
 		return nil, statusOf(err)
+	}
+	if err := k.confirmIn(ctx, m.Router, &s.State, reads); err != nil {
+		return nil, err
 	}
 	s.name(ctx, m)
 	if req.Version != 0 {
@@ -253,10 +260,20 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	return &pb.BeginResponse{StateToken: s.encode(m.Cluster), Version: s.Version}, nil
 }
 
+// confirmIn fails unless the reads of a transaction hold in a later state.
+func (k *kvService) confirmIn(ctx context.Context, r *router.Router, s *router.State, reads router.ReadSet) error {
+	if len(reads) == 0 {
+		return nil
+	}
+	return k.confirm(ctx, func(ctx context.Context, reads router.ReadSet, n int, afterPart func() error) (bool, error) {
+		return r.HoldIn(ctx, s, reads, n, afterPart)
+	}, reads)
+}
+
 // renew serves a Begin with a token.
 func renew(ctx context.Context, m *Member, req *pb.BeginRequest) (*pb.BeginResponse, error) {
-	if len(req.Start)+len(req.End) > 0 || req.Version != 0 {
-		return nil, invalid("a state token has its own range and version: leave out start, end and version")
+	if len(req.Start)+len(req.End)+len(req.ReadTokens) > 0 || req.Version != 0 {
+		return nil, invalid("a state token has its own range and version: leave out start, end, version and read tokens")
 	}
 	s, err := decodeState(m.Cluster, req.StateToken)
 	if err != nil {

@@ -159,7 +159,7 @@ func (st *opStream) read() error {
 	}
 	in := inbound{low: low}
 	if st.class == rpc.ClassClient {
-		in.owner, in.name = wire.OwnerOf(st.share.Name()), st.share.Name()
+		in.owner, in.name, in.address = wire.OwnerOf(st.share.Name()), st.share.Name(), clientOf(st.s.Context())
 	}
 	for {
 		frame, err := st.s.Recv()

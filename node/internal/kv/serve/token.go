@@ -25,6 +25,7 @@ const (
 	readToken  tokenKind = 1
 	claimToken tokenKind = 2
 	stateToken tokenKind = 3 // see readState
+	locksToken tokenKind = 4 // see encodeLocks
 
 	timestampSize = 8
 	// maxReadKeys bounds the single keys that a transaction has read, and so the work of one Commit.

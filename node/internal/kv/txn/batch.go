@@ -33,6 +33,10 @@ type batch struct {
 	ordered   bool         // the Prepares go one by one, and each may wait
 	uncount   func()       // takes the batch out of Coordinator.writers
 
+	// None of these may wait for the lock of a transaction; see meetLock.
+	needsLocks bool          // the next attempt begins by locking the keys
+	locks      *router.Locks // nil until then
+
 	// A batch that adds to counters also steps aside; see INVARIANT(aside).
 	blocked       []byte // steps whose keys it has to wait for before its next attempt
 	stalls        int    // attempts that have waited too long
@@ -110,7 +114,7 @@ func (b *batch) run(timeout time.Duration, done func(wire.Response)) {
 	if b.op.IsAnchored() { // it has a read version, and no claim
 		b.op.At, b.op.Arg = b.op.Arg, 0
 	}
-	b.claim.Owner = cmp.Or(b.op.Arg, rand.Uint64()|1)
+	b.claim.Owner, b.claim.Holding = cmp.Or(b.op.Arg, rand.Uint64()|1), b.op.Arg != 0
 	if b.op.Arg == 0 { // otherwise the client has claimed the keys, and stepping aside would give them up
 		b.counters = countersOf(b.op.Value)
 	}
@@ -127,6 +131,7 @@ func (b *batch) run(timeout time.Duration, done func(wire.Response)) {
 	done(resp)
 	if a.outcome != committed { // otherwise the Prepares have used the claim up
 		b.unclaim(ctx)
+		b.unlock(ctx)
 	}
 	b.finish(a)
 }
@@ -165,6 +170,7 @@ func (b *batch) attempts(ctx context.Context) *attempt {
 		switch {
 		case b.blocked != nil:
 			b.stalls++
+		case b.needsLocks:
 		case a.outcome == locked:
 			b.conflicts++
 			b.expectMoreConflicts(a, len(b.contended))
@@ -270,6 +276,9 @@ func (b *batch) attempt(ctx context.Context) *attempt {
 		}
 		b.blocked = nil
 	}
+	if b.needsLocks {
+		b.lock(ctx, a)
+	}
 	if a.outcome == committed {
 		b.divideAttempt(ctx, a)
 	}
@@ -356,6 +365,9 @@ func (b *batch) awaitTurn(ctx context.Context, a *attempt, steppedAside bool) {
 		switch stalled, err := b.claimPiece(ctx, p); {
 		case stalled:
 			b.stall(a, i, err)
+			return
+		case errors.Is(err, router.ErrHeld):
+			b.meetLock(a, i)
 			return
 		case errors.Is(err, router.ErrCrossShard):
 			a.end(recut, wire.Response{Code: wire.TimedOut})
@@ -464,6 +476,8 @@ func (b *batch) take(a *attempt, i int, resp wire.Response, err error) {
 		a.locked, a.unknown = append(a.locked, a.spans[i]), append(a.unknown, i)
 	case errors.Is(err, router.ErrCrossShard):
 		a.end(recut, wire.Response{Code: wire.TimedOut})
+	case errors.Is(err, router.ErrHeld):
+		b.meetLock(a, i)
 	case errors.Is(err, router.ErrTooLate) && !b.ordered: // the batch may have more time than this attempt
 		b.contended[i] = true
 		a.end(locked, refusal(err))

@@ -9,9 +9,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/shard/apply"
 )
 
 // writers counts, by key, the batches that this node is coordinating and that write the key. It predicts lock conflicts, so that
@@ -94,6 +96,42 @@ func (b *batch) expectMoreConflicts(a *attempt, known int) {
 	}
 	for i := range a.pieces {
 		b.contended[i] = true
+	}
+}
+
+// meetLock ends an attempt whose participant i has met the lock of a transaction. That lock may last long, and its owner may need the
+// other keys of the batch. So the batch releases its keys, and waits in a way that lets older transactions take them (T28).
+func (b *batch) meetLock(a *attempt, i int) {
+	switch {
+	case b.op.Arg != 0: // only the client can make its own locks yield
+		resp := apply.Locked(nil)
+		resp.Flags |= wire.FlagHeld
+		a.end(failed, resp)
+	case b.adds():
+		b.stall(a, i, nil)
+	default:
+		b.needsLocks = true
+		a.end(locked, apply.Locked(nil))
+	}
+}
+
+// lock takes the keys of the batch as a transaction does, or ends the attempt.
+func (b *batch) lock(ctx context.Context, a *attempt) {
+	if b.locks == nil {
+		b.locks = b.c.cfg.Router.NewLocks()
+		b.locks.Owner, b.locks.Client, b.claim.Holding = b.claim.Owner, b.client, true
+	}
+	b.needsLocks, b.contended = false, make(map[int]bool)
+	switch err := b.locks.Acquire(ctx, b.op.Value); {
+	case errors.Is(err, router.ErrInvalid): // a leader of an older release; the Prepares decide
+	case err != nil:
+		a.end(failed, refusal(err))
+	}
+}
+
+func (b *batch) unlock(ctx context.Context) {
+	if b.locks != nil {
+		b.locks.Release(ctx)
 	}
 }
 
@@ -216,6 +254,8 @@ func (b *batch) stepAside(ctx context.Context, steps []byte) error {
 func (b *batch) claimPiece(ctx context.Context, p router.Piece) (stalled bool, err error) {
 	routes := b.c.cfg.Router
 	if !b.adds() {
+		// A lock's owner may be waiting for the earlier claims (T28). Older leaders refuse the flag.
+		b.claim.Holding = b.claim.Holding || len(b.claim.Keys) > 0 && b.c.cfg.Gate.Allows(clusterversion.V9)
 		return false, routes.ExtendClaim(ctx, &b.claim, p, b.recoveryTimeout)
 	}
 	// A claim replaces the owner's last one in its shard. So this must not follow stepAside there, but the whole piece can follow this.

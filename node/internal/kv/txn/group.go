@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -19,6 +20,7 @@ import (
 // Join: a batch enters the line of one of its counters. Commit: the steps of the members are concatenated, each behind a step that has
 // its session. Their additions become one step for each counter, so that watchers see one value for each version. Disband: if the
 // group does not commit, its members run alone, and so get their own errors. After a crash, the group is recovered like any batch.
+// A member with locks names their owner beside each of its keys, so that the group may use them.
 //
 // Nobody waits in a line for the keys of another batch (INVARIANT(aside)). A turn ends after the waitLimit, even if its batch has not.
 // If a group stalls, each member steps aside for its own keys and joins again, which leaves behind only the one that was in the way.
@@ -48,6 +50,8 @@ type member struct {
 	size     int    // of the whole batch
 	count    uint32 // of these
 	adds     []wire.Sub
+	session  wire.Session
+	holding  bool // its client has locks
 	client   string
 	deadline time.Time
 	counters wire.Spans     // the keys that it only adds to
@@ -65,7 +69,7 @@ type verdict struct {
 // The reasons why a batch that adds to a counter runs alone, as shardd_txn_fallbacks_total reports them.
 const (
 	ownVersion   = "own-version" // its caller gets the version
-	hasOptions   = "options"     // it has a claim, a request id, low priority or no session
+	hasOptions   = "options"     // it has low priority or no session, was resent, or needs a newer cluster version
 	unfitSteps   = "steps"       // it is too large, or has a step that a group cannot have
 	sharesKeys   = "conflict"    // another member needs one of its other keys
 	mustWait     = "locked"      // one of its keys is not available
@@ -78,12 +82,14 @@ func newMember(ctx context.Context, b *batch) (_ *member, reason string) {
 	switch {
 	case op.Flags&wire.FlagSharedVersion == 0:
 		return nil, ownVersion
-	case op.Flags != wire.FlagSession|wire.FlagSharedVersion || op.HasRequestID() || op.Arg != 0 || op.Low:
+	case op.Flags&^wire.FlagReturnValue != wire.FlagSession|wire.FlagSharedVersion || op.Low:
+		return nil, hasOptions
+	case (op.HasRequestID() || op.Arg != 0) && !b.c.cfg.Gate.Allows(clusterversion.V9):
 		return nil, hasOptions
 	case b.startsTTL || len(op.Value) > maxMemberBytes:
 		return nil, unfitSteps
 	}
-	m := &member{client: b.client, count: 1, size: len(op.Value), verdict: make(chan verdict, 1)}
+	m := &member{session: op.Session, holding: op.Arg != 0, client: b.client, count: 1, size: len(op.Value), verdict: make(chan verdict, 1)}
 	m.deadline, _ = ctx.Deadline()
 	var others []byte
 	for _, s := range wire.Steps(op.Value) {
@@ -96,6 +102,10 @@ func newMember(ctx context.Context, b *batch) (_ *member, reason string) {
 			s.Key, s.Value = bytes.Clone(s.Key), bytes.Clone(s.Value)
 			m.adds = append(m.adds, s)
 			m.counters = append(m.counters, wire.SpanOf(s.Key))
+		case m.holding && !s.IsStamped():
+			owner := wire.OwnerStep(s.Key, op.Arg)
+			others = s.Append(owner.Append(others))
+			m.count += 2
 		default:
 			others = s.Append(others)
 			m.count++
@@ -115,9 +125,9 @@ func (m *member) needs(keys wire.Spans) bool {
 	return m.others.Conflicts(&wire.Footprint{Writes: keys})
 }
 
-// conflicts reports whether two members must not have the same version.
+// conflicts reports whether two members must not have the same version. Two copies of a request have the same session.
 func (m *member) conflicts(o *member) bool {
-	return m.others.Conflicts(&o.others) || m.needs(o.counters) || o.needs(m.counters)
+	return m.session == o.session || m.others.Conflicts(&o.others) || m.needs(o.counters) || o.needs(m.counters)
 }
 
 // join puts a member into the line of one of its counters. If there is none, it starts an empty line, whose turn the member has.
@@ -176,7 +186,7 @@ func (b *batch) awaitGroup(ctx context.Context) *wire.Response {
 	v := verdict{reason: reason}
 	if reason == "" {
 		v = b.waitInLine(ctx, m)
-		if v.reason == mustWait && !v.unsure {
+		if v.reason == mustWait && !v.unsure && !m.holding {
 			err := b.stepAside(ctx, b.op.Value)
 			b.unclaim(ctx)
 			if err == nil {
@@ -235,7 +245,7 @@ func (c *Coordinator) runGroup(waiting []*member, passTurn func()) {
 			m.verdict <- verdict{reason: sharesKeys}
 			continue
 		}
-		members = append(members, m)
+		members, b.claim.Holding = append(members, m), b.claim.Holding || m.holding
 		b.counters = slices.DeleteFunc(b.counters, func(key wire.Span) bool { return !m.counters.Covers(key) })
 		b.op.Value = append(b.op.Value, m.steps...)
 		if m.deadline.After(deadline) {

@@ -4,7 +4,7 @@
 // leader of any participating shard can determine the outcome and finish the batch.
 //
 //	batch.go       the coordinator: divides a batch by shard, prepares the participants, responds, and retries
-//	contention.go  predicts which keys a batch will have to wait for, and keeps its counters free meanwhile
+//	contention.go  predicts which keys a batch will have to wait for, waits for locks, and keeps its counters free meanwhile
 //	group.go       commits batches that add to one counter together
 //	intent.go      commits transactions that write one shard, with one log entry
 //	stamped.go     keeps stamped keys in the order of their acknowledgments
@@ -26,6 +26,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
@@ -33,12 +34,13 @@ import (
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node batches are run. All fields but Registerer are required.
+// Config says for which node batches are run. All fields but Gate and Registerer are required.
 type Config struct {
 	Node       base.StoreID
 	Store      *shard.Store
 	Router     *router.Router
 	Clock      clock.Clock
+	Gate       *clusterversion.Gate
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }

@@ -18,6 +18,14 @@ type denial struct {
 	on   access.Keys
 }
 
+// or returns the first of two denials.
+func (d denial) or(next denial) denial {
+	if d.verb != 0 {
+		return d
+	}
+	return next
+}
+
 func deniedKey(r *access.Rights, verb access.Verb, key []byte) denial {
 	if len(key) == 0 || r.MayKey(verb, key) { // an empty key is rejected later, as invalid
 		return denial{}
@@ -70,7 +78,7 @@ func deniedIn(r *access.Rights, req any) denial {
 		return deniedRange(r, access.Read, q.Start, q.End)
 	case *pb.BeginRequest: // each read is checked by its own keys
 		if r.MayAny(access.Read) {
-			return denial{}
+			return deniedSteps(r, q.ReadTokens, nil)
 		}
 		return denial{access.Read, access.Keys{}}
 	case *pb.OpenViewRequest:
@@ -88,7 +96,9 @@ func deniedIn(r *access.Rights, req any) denial {
 	case *pb.BatchRequest:
 		return deniedSteps(r, nil, q.Steps)
 	case *pb.CommitRequest:
-		return deniedSteps(r, q.ReadTokens, q.Steps)
+		return deniedSteps(r, q.ReadTokens, q.Steps).or(deniedLocks(r, q.Claim))
+	case *pb.LockRequest:
+		return deniedLock(r, q)
 	case *pb.ClaimRequest:
 		if !r.MayAny(access.Write) { // as in deniedOp
 			return denial{access.Write, access.Keys{}}
@@ -96,6 +106,38 @@ func deniedIn(r *access.Rights, req any) denial {
 		return deniedSteps(r, q.ReadTokens, q.Steps)
 	}
 	return denial{access.Write, access.Keys{}} // a request that is not known here is denied
+}
+
+// deniedLock checks a request for locks. They block writers, so a caller that may only read gets none.
+func deniedLock(r *access.Rights, q *pb.LockRequest) denial {
+	if !r.MayAny(access.Write) {
+		return denial{access.Write, access.Keys{}}
+	}
+	p := q.Protect
+	d := deniedSteps(r, q.ReadTokens, nil).or(deniedSteps(r, p.GetReadTokens(), p.GetSteps())).or(deniedIn(r, &pb.MultiGetRequest{Keys: p.GetKeys()}))
+	for _, key := range q.Keys {
+		d = d.or(deniedWrite(r, key, true))
+	}
+	if f := q.First; f != nil {
+		d = d.or(deniedRange(r, access.Write, f.Start, f.End)).or(deniedRange(r, access.Read, f.Start, f.End))
+	}
+	if s := p.GetScan(); s != nil {
+		d = d.or(deniedRange(r, access.Read, s.Start, s.End))
+	}
+	if q.NewRun {
+		return d
+	}
+	return d.or(deniedLocks(r, q.Claim))
+}
+
+// deniedLocks checks the keys in the claim of a Lock or Commit, which the call may lock again.
+func deniedLocks(r *access.Rights, claim []byte) denial {
+	for _, s := range wire.Steps(serve.LockedIn(claim)) {
+		if d := deniedSub(r, &s); d.verb != 0 {
+			return d
+		}
+	}
+	return denial{}
 }
 
 // deniedView checks the ranges of a new view, or narrows them if the request asks for that. A narrowed range may still have
@@ -156,6 +198,8 @@ func deniedStep(r *access.Rights, s *pb.BatchStep) denial {
 		return deniedWrite(r, s.GetModify().GetKey(), !blind)
 	case s.GetPutStamped() != nil:
 		return deniedPrefix(r, s.GetPutStamped().GetPrefix())
+	case s.GetIndexStamped() != nil:
+		return deniedKey(r, access.Write, s.GetIndexStamped().GetKey())
 	case s.GetCheck() != nil:
 		return deniedKey(r, access.Read, s.GetCheck().GetKey())
 	}

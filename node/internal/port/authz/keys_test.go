@@ -1,6 +1,7 @@
 package authz
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
@@ -233,6 +234,36 @@ func TestAStateTokenNeedsTheRightToReadItsFirstPage(t *testing.T) {
 			if got := deniedIn(shopRights(t), req).verb; got != want {
 				t.Errorf("%T after a page of %s: denied %q, want %q", req, prefix, got, want)
 			}
+		}
+	}
+}
+
+func TestLocksNeedTheRightsToTheirKeys(t *testing.T) {
+	keys := func(key string) [][]byte { return [][]byte{[]byte(key)} }
+	claim := func(key string) []byte { // as any client can forge it
+		b := append(append([]byte{4}, bytes.Repeat([]byte{1}, 17)...), router.LockSteps(base.UserKey([]byte(key)))...)
+		return binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b))
+	}
+	read := [][]byte{forgeToken(router.Read{Key: base.UserKey([]byte("w/1"))})}
+	index := &pb.BatchStep{Step: &pb.BatchStep_IndexStamped{IndexStamped: &pb.IndexStampedStep{Key: []byte("r/1")}}}
+	for req, want := range map[any]access.Verb{
+		&pb.LockRequest{Keys: keys("r/1")}:                                                access.Write,
+		&pb.LockRequest{Keys: keys("w/1")}:                                                access.Read,
+		&pb.LockRequest{First: &pb.LockRange{Start: []byte("r/"), End: []byte("r0")}}:     access.Write,
+		&pb.LockRequest{First: &pb.LockRange{Start: []byte("w/"), End: []byte("w0")}}:     access.Read,
+		&pb.LockRequest{Protect: &pb.Protect{Keys: keys("r/1")}}:                          0,
+		&pb.LockRequest{Protect: &pb.Protect{Keys: keys("w/1")}}:                          access.Read,
+		&pb.LockRequest{Protect: &pb.Protect{Scan: &pb.ScanRequest{Start: []byte("r/")}}}: access.Read,
+		&pb.LockRequest{Protect: &pb.Protect{ReadTokens: read}}:                           access.Read,
+		&pb.LockRequest{ReadTokens: read}:                                                 access.Read,
+		&pb.BeginRequest{ReadTokens: read}:                                                access.Read,
+		&pb.LockRequest{Claim: claim("w/1")}:                                              0,
+		&pb.LockRequest{Claim: claim("r/1")}:                                              access.Write,
+		&pb.CommitRequest{Claim: claim("r/1")}:                                            access.Write,
+		&pb.BatchRequest{Steps: []*pb.BatchStep{index}}:                                   access.Write,
+	} {
+		if got := deniedIn(shopRights(t), req).verb; got != want {
+			t.Errorf("%T %v: denied %q, want %q", req, req, got, want)
 		}
 	}
 }

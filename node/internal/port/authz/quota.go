@@ -126,6 +126,12 @@ func (q *Quotas) call(who caller.Identity, req any) (done func(), err error) {
 		requests = max(len(m.Keys), 1)
 	case *pb.MultiGetRequest:
 		requests = max(len(m.Keys), 1)
+	case *pb.LockRequest:
+		reads, _ := serve.DecodeReadTokens(m.ReadTokens) // the call fails with the same error
+		requests = max(len(m.Keys)+len(reads), 1)
+	case *pb.BeginRequest:
+		reads, _ := serve.DecodeReadTokens(m.ReadTokens)
+		requests = max(len(reads), 1)
 	case *pb.CommitRequest:
 		if len(m.Steps) == 0 { // it reads everything again
 			reads, _ := serve.DecodeReadTokens(m.ReadTokens) // the call fails with the same error

@@ -127,12 +127,22 @@ func queuedLock(w *shard.LockWaiter, parts *apply.Participants) *pb.Lock {
 	if w.Op == wire.OpPrepare {
 		l.Operation = wire.OpBatch.String()
 	}
-	if w.Granted && w.Op == wire.OpClaim {
+	if w.Txn != 0 {
+		l.Operation, l.TransactionId, l.Client = "lock", w.Txn, strings.ToValidUTF8(w.Client, "?")
+	}
+	switch {
+	case w.Granted && w.Txn != 0:
+		l.State, l.BatchId = "locked", w.Txn
+	case w.Granted && w.Op == wire.OpClaim:
 		l.State = "claimed"
-	} else if w.Granted {
+	case w.Granted:
 		l.State = "preparing"
-	} else if p := parts.Holder(&w.Keys); p != nil {
-		l.BatchId = batchID(p)
+	case w.WaitsFor != 0:
+		l.BatchId = w.WaitsFor
+	default:
+		if p := parts.Holder(&w.Keys); p != nil {
+			l.BatchId = batchID(p)
+		}
 	}
 	return l
 }

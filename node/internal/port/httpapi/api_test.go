@@ -217,6 +217,9 @@ func TestBatchesAreAtomic(t *testing.T) {
 		batch(`{"op": "put-stamped", "prefix": "log/", "value": "1"}, {"op": "put-stamped", "prefix_base64": "/w==", "value": "2", "ttl": "1s"}`).
 			want(200, `"stamped":[{"key":"log/00`, `"},{"key_base64":"/zAw`)
 		batch(`{"op": "put-stamped", "prefix": "", "value": "1"}`).want(400, "step 0: the prefix of a stamped key has 0 bytes")
+		batch(`{"op": "put-stamped", "prefix": "log/", "value": "3"}, {"op": "index-stamped", "key": "last"}`).want(200, `"stamped"`)
+		s.do("GET /v1/kv/last", "").want(200, "log/00")
+		batch(`{"op": "index-stamped", "key": "last"}`).want(400, "no stamped put comes before it")
 	})
 }
 

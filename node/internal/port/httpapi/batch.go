@@ -60,6 +60,7 @@ var stepFields = map[string]struct{ required, optional []string }{
 	"if-value":       {[]string{"key", "value"}, nil},
 	"put":            {[]string{"key", "value"}, []string{"ttl"}},
 	"put-stamped":    {[]string{"prefix", "value"}, []string{"ttl"}},
+	"index-stamped":  {[]string{"key"}, []string{"ttl"}},
 	"del":            {[]string{"key"}, nil},
 	"del-prefix":     {[]string{"prefix"}, nil},
 	"del-range":      {[]string{"start", "end"}, nil},
@@ -209,6 +210,8 @@ func stepOf(p *params) (step *pb.BatchStep, _ error) {
 		}
 	case "put-stamped":
 		step = &pb.BatchStep{Step: &pb.BatchStep_PutStamped{PutStamped: &pb.PutStampedStep{Prefix: []byte(p.values["prefix"]), Value: value, TtlMs: ttl}}}
+	case "index-stamped":
+		step = &pb.BatchStep{Step: &pb.BatchStep_IndexStamped{IndexStamped: &pb.IndexStampedStep{Key: key, TtlMs: ttl}}}
 	case "del":
 		step = deleteStep(key)
 	case "del-prefix", "del-range":

@@ -127,7 +127,7 @@ func (w *rewriter) checkKey(ctx context.Context, s *wire.Sub) error {
 	if w.who.IsAdmin() && !w.who.IsAnyone() {
 		return nil
 	}
-	reserved, err := w.isReserved(ctx, s.Key, s.Value)
+	reserved, err := w.isReserved(ctx, s.Key, s.Committed(1).Value)
 	if reserved {
 		return w.reach(ctx, nameOf(s.Key), true, s.Span())
 	}

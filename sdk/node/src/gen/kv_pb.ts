@@ -10,7 +10,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file kv.proto.
  */
 export const file_kv: GenFile = /*@__PURE__*/
-  fileDesc("Cghrdi5wcm90bxIJc2hhcmRkLnYxIoUBCgtSZWFkT3B0aW9ucxITCgthdF9mb2xsb3dlchgBIAEoCBIYChBtYXhfc3RhbGVuZXNzX21zGAIgASgNEg0KBXRyYWNrGAMgASgIEhMKC3dpdGhfZXhwaXJ5GAQgASgIEhMKC3N0YXRlX3Rva2VuGAUgASgMEg4KBmxhdGVzdBgGIAEoCCJ4CgxCZWdpblJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhMKC3N0YXRlX3Rva2VuGAMgASgMEg8KB3JlbGVhc2UYBCABKAgSFQoNY2FsbGVyX3JlbmV3cxgFIAEoCBIPCgd2ZXJzaW9uGAYgASgEIjUKDUJlZ2luUmVzcG9uc2USEwoLc3RhdGVfdG9rZW4YASABKAwSDwoHdmVyc2lvbhgCIAEoBCI/CgpHZXRSZXF1ZXN0EgsKA2tleRgBIAEoDBIkCgRyZWFkGAIgASgLMhYuc2hhcmRkLnYxLlJlYWRPcHRpb25zIloKC0dldFJlc3BvbnNlEg0KBXZhbHVlGAEgASgMEg8KB3ZlcnNpb24YAiABKAQSEgoKcmVhZF90b2tlbhgDIAEoDBIXCg9leHBpcmVzX3VuaXhfbXMYBCABKAMiVAoPTXVsdGlHZXRSZXF1ZXN0EgwKBGtleXMYASADKAwSJAoEcmVhZBgCIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucxINCgVwYWdlZBgDIAEoCCJrChBNdWx0aUdldFJlc3BvbnNlEhwKBHJvd3MYASADKAsyDi5zaGFyZGQudjEuUm93EhAKCGFuc3dlcmVkGAIgASgNEhIKCnJlYWRfdG9rZW4YAyABKAwSEwoLc3RhdGVfdG9rZW4YBCABKAwiZAoKUHV0UmVxdWVzdBILCgNrZXkYASABKAwSDQoFdmFsdWUYAiABKAwSFwoKaWZfdmVyc2lvbhgDIAEoBEgAiAEBEhIKCnJlcXVlc3RfaWQYBCABKAlCDQoLX2lmX3ZlcnNpb24iHgoLUHV0UmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBCJYCg1EZWxldGVSZXF1ZXN0EgsKA2tleRgBIAEoDBIXCgppZl92ZXJzaW9uGAIgASgESACIAQESEgoKcmVxdWVzdF9pZBgDIAEoCUINCgtfaWZfdmVyc2lvbiIhCg5EZWxldGVSZXNwb25zZRIPCgd2ZXJzaW9uGAEgASgEIlcKEkRlbGV0ZVJhbmdlUmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSEgoKcmVxdWVzdF9pZBgDIAEoCRIRCgl1bmJvdW5kZWQYBCABKAgiJQoTRGVsZXRlUmFuZ2VSZXNwb25zZRIOCgZzaGFyZHMYASABKA0ilQIKCUJhdGNoU3RlcBIhCgNwdXQYASABKAsyEi5zaGFyZGQudjEuUHV0U3RlcEgAEicKBmRlbGV0ZRgCIAEoCzIVLnNoYXJkZC52MS5EZWxldGVTdGVwSAASMgoMZGVsZXRlX3JhbmdlGAMgASgLMhouc2hhcmRkLnYxLkRlbGV0ZVJhbmdlU3RlcEgAEiUKBWNoZWNrGAQgASgLMhQuc2hhcmRkLnYxLkNoZWNrU3RlcEgAEicKBm1vZGlmeRgFIAEoCzIVLnNoYXJkZC52MS5Nb2RpZnlTdGVwSAASMAoLcHV0X3N0YW1wZWQYBiABKAsyGS5zaGFyZGQudjEuUHV0U3RhbXBlZFN0ZXBIAEIGCgRzdGVwIj8KDlB1dFN0YW1wZWRTdGVwEg4KBnByZWZpeBgBIAEoDBINCgV2YWx1ZRgCIAEoDBIOCgZ0dGxfbXMYAyABKAQixQEKCk1vZGlmeVN0ZXASCwoDa2V5GAEgASgMEg4KBnR0bF9tcxgCIAEoBBINCgNwdXQYAyABKAxIABIPCgV0b3VjaBgEIAEoCEgAEg0KA2FkZBgFIAEoA0gAEg0KA21heBgGIAEoA0gAEg0KA21pbhgHIAEoA0gAEhAKBmFwcGVuZBgIIAEoDEgAEhgKDnB1dF9pZl9ncmVhdGVyGAkgASgMSAASFAoKYWRkX2JpbmFyeRgKIAEoEEgAQgsKCW9wZXJhdGlvbiIlCgdQdXRTdGVwEgsKA2tleRgBIAEoDBINCgV2YWx1ZRgCIAEoDCIZCgpEZWxldGVTdGVwEgsKA2tleRgBIAEoDCJACg9EZWxldGVSYW5nZVN0ZXASDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhEKCXVuYm91bmRlZBgDIAEoCCJuCglDaGVja1N0ZXASCwoDa2V5GAEgASgMEhAKBmFic2VudBgCIAEoCEgAEhEKB3ByZXNlbnQYAyABKAhIABIRCgd2ZXJzaW9uGAQgASgESAASDwoFdmFsdWUYBSABKAxIAEILCgljb25kaXRpb24iXQoMQmF0Y2hSZXF1ZXN0EiMKBXN0ZXBzGAEgAygLMhQuc2hhcmRkLnYxLkJhdGNoU3RlcBIUCgxyZXR1cm5fdmFsdWUYAiABKAgSEgoKcmVxdWVzdF9pZBgDIAEoCSJGCg1CYXRjaFJlc3BvbnNlEg8KB3ZlcnNpb24YASABKAQSDgoGbnVtYmVyGAIgASgDEhQKDHN0YW1wZWRfa2V5cxgDIAMoDCKCAQoLU2NhblJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEg0KBWxpbWl0GAMgASgNEg8KB3JldmVyc2UYBCABKAgSEQoJa2V5c19vbmx5GAUgASgIEiQKBHJlYWQYBiABKAsyFi5zaGFyZGQudjEuUmVhZE9wdGlvbnMiSwoDUm93EgsKA2tleRgBIAEoDBINCgV2YWx1ZRgCIAEoDBIPCgd2ZXJzaW9uGAMgASgEEhcKD2V4cGlyZXNfdW5peF9tcxgEIAEoAyJjCgxTY2FuUmVzcG9uc2USHAoEcm93cxgBIAMoCzIOLnNoYXJkZC52MS5Sb3cSDAoEbmV4dBgCIAEoDBISCgpyZWFkX3Rva2VuGAMgASgMEhMKC3N0YXRlX3Rva2VuGAQgASgMIlAKDENvdW50UmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSJAoEcmVhZBgDIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucyJjCg1Db3VudFJlc3BvbnNlEgwKBHJvd3MYASABKAQSDQoFYnl0ZXMYAiABKAQSDAoEbmV4dBgDIAEoDBISCgpyZWFkX3Rva2VuGAQgASgMEhMKC3N0YXRlX3Rva2VuGAUgASgMIjwKD0VzdGltYXRlUmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSDQoFcGFydHMYAyABKA0iLwoQRXN0aW1hdGVSZXNwb25zZRINCgVieXRlcxgBIAEoBBIMCgRrZXlzGAIgAygMImwKDUNvbW1pdFJlcXVlc3QSEwoLcmVhZF90b2tlbnMYASADKAwSIwoFc3RlcHMYAiADKAsyFC5zaGFyZGQudjEuQmF0Y2hTdGVwEg0KBWNsYWltGAMgASgMEhIKCnJlcXVlc3RfaWQYBCABKAkiTAoOQ29tbWl0UmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBBITCgtyZXF1ZXN0X2lkcxgCIAEoCBIUCgxzdGFtcGVkX2tleXMYAyADKAwiaAoMQ2xhaW1SZXF1ZXN0EhMKC3JlYWRfdG9rZW5zGAEgAygMEiMKBXN0ZXBzGAIgAygLMhQuc2hhcmRkLnYxLkJhdGNoU3RlcBIPCgdob2xkX21zGAMgASgNEg0KBWNsYWltGAQgASgMIh4KDUNsYWltUmVzcG9uc2USDQoFY2xhaW0YASABKAwy9gUKCUtWU2VydmljZRI0CgNHZXQSFS5zaGFyZGQudjEuR2V0UmVxdWVzdBoWLnNoYXJkZC52MS5HZXRSZXNwb25zZRJDCghNdWx0aUdldBIaLnNoYXJkZC52MS5NdWx0aUdldFJlcXVlc3QaGy5zaGFyZGQudjEuTXVsdGlHZXRSZXNwb25zZRI0CgNQdXQSFS5zaGFyZGQudjEuUHV0UmVxdWVzdBoWLnNoYXJkZC52MS5QdXRSZXNwb25zZRI9CgZEZWxldGUSGC5zaGFyZGQudjEuRGVsZXRlUmVxdWVzdBoZLnNoYXJkZC52MS5EZWxldGVSZXNwb25zZRJMCgtEZWxldGVSYW5nZRIdLnNoYXJkZC52MS5EZWxldGVSYW5nZVJlcXVlc3QaHi5zaGFyZGQudjEuRGVsZXRlUmFuZ2VSZXNwb25zZRI6CgVCYXRjaBIXLnNoYXJkZC52MS5CYXRjaFJlcXVlc3QaGC5zaGFyZGQudjEuQmF0Y2hSZXNwb25zZRI3CgRTY2FuEhYuc2hhcmRkLnYxLlNjYW5SZXF1ZXN0Ghcuc2hhcmRkLnYxLlNjYW5SZXNwb25zZRI6CgVDb3VudBIXLnNoYXJkZC52MS5Db3VudFJlcXVlc3QaGC5zaGFyZGQudjEuQ291bnRSZXNwb25zZRJDCghFc3RpbWF0ZRIaLnNoYXJkZC52MS5Fc3RpbWF0ZVJlcXVlc3QaGy5zaGFyZGQudjEuRXN0aW1hdGVSZXNwb25zZRI6CgVCZWdpbhIXLnNoYXJkZC52MS5CZWdpblJlcXVlc3QaGC5zaGFyZGQudjEuQmVnaW5SZXNwb25zZRI9CgZDb21taXQSGC5zaGFyZGQudjEuQ29tbWl0UmVxdWVzdBoZLnNoYXJkZC52MS5Db21taXRSZXNwb25zZRI6CgVDbGFpbRIXLnNoYXJkZC52MS5DbGFpbVJlcXVlc3QaGC5zaGFyZGQudjEuQ2xhaW1SZXNwb25zZUIxWi9naXRodWIuY29tL3NoYXJkZC9zaGFyZGQvYXBpL3NoYXJkZC92MTtzaGFyZGR2MWIGcHJvdG8z");
+  fileDesc("Cghrdi5wcm90bxIJc2hhcmRkLnYxIoUBCgtSZWFkT3B0aW9ucxITCgthdF9mb2xsb3dlchgBIAEoCBIYChBtYXhfc3RhbGVuZXNzX21zGAIgASgNEg0KBXRyYWNrGAMgASgIEhMKC3dpdGhfZXhwaXJ5GAQgASgIEhMKC3N0YXRlX3Rva2VuGAUgASgMEg4KBmxhdGVzdBgGIAEoCCKNAQoMQmVnaW5SZXF1ZXN0Eg0KBXN0YXJ0GAEgASgMEgsKA2VuZBgCIAEoDBITCgtzdGF0ZV90b2tlbhgDIAEoDBIPCgdyZWxlYXNlGAQgASgIEhUKDWNhbGxlcl9yZW5ld3MYBSABKAgSDwoHdmVyc2lvbhgGIAEoBBITCgtyZWFkX3Rva2VucxgHIAMoDCI1Cg1CZWdpblJlc3BvbnNlEhMKC3N0YXRlX3Rva2VuGAEgASgMEg8KB3ZlcnNpb24YAiABKAQiPwoKR2V0UmVxdWVzdBILCgNrZXkYASABKAwSJAoEcmVhZBgCIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucyJaCgtHZXRSZXNwb25zZRINCgV2YWx1ZRgBIAEoDBIPCgd2ZXJzaW9uGAIgASgEEhIKCnJlYWRfdG9rZW4YAyABKAwSFwoPZXhwaXJlc191bml4X21zGAQgASgDIlQKD011bHRpR2V0UmVxdWVzdBIMCgRrZXlzGAEgAygMEiQKBHJlYWQYAiABKAsyFi5zaGFyZGQudjEuUmVhZE9wdGlvbnMSDQoFcGFnZWQYAyABKAgiawoQTXVsdGlHZXRSZXNwb25zZRIcCgRyb3dzGAEgAygLMg4uc2hhcmRkLnYxLlJvdxIQCghhbnN3ZXJlZBgCIAEoDRISCgpyZWFkX3Rva2VuGAMgASgMEhMKC3N0YXRlX3Rva2VuGAQgASgMImQKClB1dFJlcXVlc3QSCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMEhcKCmlmX3ZlcnNpb24YAyABKARIAIgBARISCgpyZXF1ZXN0X2lkGAQgASgJQg0KC19pZl92ZXJzaW9uIh4KC1B1dFJlc3BvbnNlEg8KB3ZlcnNpb24YASABKAQiWAoNRGVsZXRlUmVxdWVzdBILCgNrZXkYASABKAwSFwoKaWZfdmVyc2lvbhgCIAEoBEgAiAEBEhIKCnJlcXVlc3RfaWQYAyABKAlCDQoLX2lmX3ZlcnNpb24iIQoORGVsZXRlUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBCJXChJEZWxldGVSYW5nZVJlcXVlc3QSDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMEhIKCnJlcXVlc3RfaWQYAyABKAkSEQoJdW5ib3VuZGVkGAQgASgIIiUKE0RlbGV0ZVJhbmdlUmVzcG9uc2USDgoGc2hhcmRzGAEgASgNIssCCglCYXRjaFN0ZXASIQoDcHV0GAEgASgLMhIuc2hhcmRkLnYxLlB1dFN0ZXBIABInCgZkZWxldGUYAiABKAsyFS5zaGFyZGQudjEuRGVsZXRlU3RlcEgAEjIKDGRlbGV0ZV9yYW5nZRgDIAEoCzIaLnNoYXJkZC52MS5EZWxldGVSYW5nZVN0ZXBIABIlCgVjaGVjaxgEIAEoCzIULnNoYXJkZC52MS5DaGVja1N0ZXBIABInCgZtb2RpZnkYBSABKAsyFS5zaGFyZGQudjEuTW9kaWZ5U3RlcEgAEjAKC3B1dF9zdGFtcGVkGAYgASgLMhkuc2hhcmRkLnYxLlB1dFN0YW1wZWRTdGVwSAASNAoNaW5kZXhfc3RhbXBlZBgHIAEoCzIbLnNoYXJkZC52MS5JbmRleFN0YW1wZWRTdGVwSABCBgoEc3RlcCI/Cg5QdXRTdGFtcGVkU3RlcBIOCgZwcmVmaXgYASABKAwSDQoFdmFsdWUYAiABKAwSDgoGdHRsX21zGAMgASgEIi8KEEluZGV4U3RhbXBlZFN0ZXASCwoDa2V5GAEgASgMEg4KBnR0bF9tcxgCIAEoBCLFAQoKTW9kaWZ5U3RlcBILCgNrZXkYASABKAwSDgoGdHRsX21zGAIgASgEEg0KA3B1dBgDIAEoDEgAEg8KBXRvdWNoGAQgASgISAASDQoDYWRkGAUgASgDSAASDQoDbWF4GAYgASgDSAASDQoDbWluGAcgASgDSAASEAoGYXBwZW5kGAggASgMSAASGAoOcHV0X2lmX2dyZWF0ZXIYCSABKAxIABIUCgphZGRfYmluYXJ5GAogASgQSABCCwoJb3BlcmF0aW9uIiUKB1B1dFN0ZXASCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMIhkKCkRlbGV0ZVN0ZXASCwoDa2V5GAEgASgMIkAKD0RlbGV0ZVJhbmdlU3RlcBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSEQoJdW5ib3VuZGVkGAMgASgIIm4KCUNoZWNrU3RlcBILCgNrZXkYASABKAwSEAoGYWJzZW50GAIgASgISAASEQoHcHJlc2VudBgDIAEoCEgAEhEKB3ZlcnNpb24YBCABKARIABIPCgV2YWx1ZRgFIAEoDEgAQgsKCWNvbmRpdGlvbiJdCgxCYXRjaFJlcXVlc3QSIwoFc3RlcHMYASADKAsyFC5zaGFyZGQudjEuQmF0Y2hTdGVwEhQKDHJldHVybl92YWx1ZRgCIAEoCBISCgpyZXF1ZXN0X2lkGAMgASgJIkYKDUJhdGNoUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoBBIOCgZudW1iZXIYAiABKAMSFAoMc3RhbXBlZF9rZXlzGAMgAygMIoIBCgtTY2FuUmVxdWVzdBINCgVzdGFydBgBIAEoDBILCgNlbmQYAiABKAwSDQoFbGltaXQYAyABKA0SDwoHcmV2ZXJzZRgEIAEoCBIRCglrZXlzX29ubHkYBSABKAgSJAoEcmVhZBgGIAEoCzIWLnNoYXJkZC52MS5SZWFkT3B0aW9ucyJLCgNSb3cSCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMEg8KB3ZlcnNpb24YAyABKAQSFwoPZXhwaXJlc191bml4X21zGAQgASgDImMKDFNjYW5SZXNwb25zZRIcCgRyb3dzGAEgAygLMg4uc2hhcmRkLnYxLlJvdxIMCgRuZXh0GAIgASgMEhIKCnJlYWRfdG9rZW4YAyABKAwSEwoLc3RhdGVfdG9rZW4YBCABKAwiUAoMQ291bnRSZXF1ZXN0Eg0KBXN0YXJ0GAEgASgMEgsKA2VuZBgCIAEoDBIkCgRyZWFkGAMgASgLMhYuc2hhcmRkLnYxLlJlYWRPcHRpb25zImMKDUNvdW50UmVzcG9uc2USDAoEcm93cxgBIAEoBBINCgVieXRlcxgCIAEoBBIMCgRuZXh0GAMgASgMEhIKCnJlYWRfdG9rZW4YBCABKAwSEwoLc3RhdGVfdG9rZW4YBSABKAwiPAoPRXN0aW1hdGVSZXF1ZXN0Eg0KBXN0YXJ0GAEgASgMEgsKA2VuZBgCIAEoDBINCgVwYXJ0cxgDIAEoDSIvChBFc3RpbWF0ZVJlc3BvbnNlEg0KBWJ5dGVzGAEgASgEEgwKBGtleXMYAiADKAwibAoNQ29tbWl0UmVxdWVzdBITCgtyZWFkX3Rva2VucxgBIAMoDBIjCgVzdGVwcxgCIAMoCzIULnNoYXJkZC52MS5CYXRjaFN0ZXASDQoFY2xhaW0YAyABKAwSEgoKcmVxdWVzdF9pZBgEIAEoCSJMCg5Db21taXRSZXNwb25zZRIPCgd2ZXJzaW9uGAEgASgEEhMKC3JlcXVlc3RfaWRzGAIgASgIEhQKDHN0YW1wZWRfa2V5cxgDIAMoDCJoCgxDbGFpbVJlcXVlc3QSEwoLcmVhZF90b2tlbnMYASADKAwSIwoFc3RlcHMYAiADKAsyFC5zaGFyZGQudjEuQmF0Y2hTdGVwEg8KB2hvbGRfbXMYAyABKA0SDQoFY2xhaW0YBCABKAwiHgoNQ2xhaW1SZXNwb25zZRINCgVjbGFpbRgBIAEoDCLMAQoLTG9ja1JlcXVlc3QSDQoFY2xhaW0YASABKAwSDwoHbmV3X3J1bhgCIAEoCBIMCgRrZXlzGAMgAygMEg8KB25vX3dhaXQYBCABKAgSIwoFZmlyc3QYBSABKAsyFC5zaGFyZGQudjEuTG9ja1JhbmdlEiMKB3Byb3RlY3QYBiABKAsyEi5zaGFyZGQudjEuUHJvdGVjdBITCgtyZWFkX3Rva2VucxgHIAMoDBIPCgdob2xkX21zGAggASgNEg4KBnJ1bl9pZBgJIAEoCSInCglMb2NrUmFuZ2USDQoFc3RhcnQYASABKAwSCwoDZW5kGAIgASgMIncKB1Byb3RlY3QSEwoLcmVhZF90b2tlbnMYASADKAwSIwoFc3RlcHMYAiADKAsyFC5zaGFyZGQudjEuQmF0Y2hTdGVwEgwKBGtleXMYAyADKAwSJAoEc2NhbhgEIAEoCzIWLnNoYXJkZC52MS5TY2FuUmVxdWVzdCJyCgxMb2NrUmVzcG9uc2USDQoFY2xhaW0YASABKAwSDwoHZ3JhbnRlZBgCIAEoCBIcCgRyb3dzGAMgAygLMg4uc2hhcmRkLnYxLlJvdxIQCghhbnN3ZXJlZBgEIAEoDRISCgpyZWFkX3Rva2VuGAUgASgMMq8GCglLVlNlcnZpY2USNAoDR2V0EhUuc2hhcmRkLnYxLkdldFJlcXVlc3QaFi5zaGFyZGQudjEuR2V0UmVzcG9uc2USQwoITXVsdGlHZXQSGi5zaGFyZGQudjEuTXVsdGlHZXRSZXF1ZXN0Ghsuc2hhcmRkLnYxLk11bHRpR2V0UmVzcG9uc2USNAoDUHV0EhUuc2hhcmRkLnYxLlB1dFJlcXVlc3QaFi5zaGFyZGQudjEuUHV0UmVzcG9uc2USPQoGRGVsZXRlEhguc2hhcmRkLnYxLkRlbGV0ZVJlcXVlc3QaGS5zaGFyZGQudjEuRGVsZXRlUmVzcG9uc2USTAoLRGVsZXRlUmFuZ2USHS5zaGFyZGQudjEuRGVsZXRlUmFuZ2VSZXF1ZXN0Gh4uc2hhcmRkLnYxLkRlbGV0ZVJhbmdlUmVzcG9uc2USOgoFQmF0Y2gSFy5zaGFyZGQudjEuQmF0Y2hSZXF1ZXN0Ghguc2hhcmRkLnYxLkJhdGNoUmVzcG9uc2USNwoEU2NhbhIWLnNoYXJkZC52MS5TY2FuUmVxdWVzdBoXLnNoYXJkZC52MS5TY2FuUmVzcG9uc2USOgoFQ291bnQSFy5zaGFyZGQudjEuQ291bnRSZXF1ZXN0Ghguc2hhcmRkLnYxLkNvdW50UmVzcG9uc2USQwoIRXN0aW1hdGUSGi5zaGFyZGQudjEuRXN0aW1hdGVSZXF1ZXN0Ghsuc2hhcmRkLnYxLkVzdGltYXRlUmVzcG9uc2USOgoFQmVnaW4SFy5zaGFyZGQudjEuQmVnaW5SZXF1ZXN0Ghguc2hhcmRkLnYxLkJlZ2luUmVzcG9uc2USPQoGQ29tbWl0Ehguc2hhcmRkLnYxLkNvbW1pdFJlcXVlc3QaGS5zaGFyZGQudjEuQ29tbWl0UmVzcG9uc2USOgoFQ2xhaW0SFy5zaGFyZGQudjEuQ2xhaW1SZXF1ZXN0Ghguc2hhcmRkLnYxLkNsYWltUmVzcG9uc2USNwoETG9jaxIWLnNoYXJkZC52MS5Mb2NrUmVxdWVzdBoXLnNoYXJkZC52MS5Mb2NrUmVzcG9uc2VCMVovZ2l0aHViLmNvbS9zaGFyZGQvc2hhcmRkL2FwaS9zaGFyZGQvdjE7c2hhcmRkdjFiBnByb3RvMw");
 
 /**
  * @generated from message shardd.v1.ReadOptions
@@ -87,6 +87,11 @@ export type BeginRequest = Message<"shardd.v1.BeginRequest"> & {
    * @generated from field: uint64 version = 6;
    */
   version: bigint;
+
+  /**
+   * @generated from field: repeated bytes read_tokens = 7;
+   */
+  readTokens: Uint8Array[];
 };
 
 /**
@@ -416,6 +421,12 @@ export type BatchStep = Message<"shardd.v1.BatchStep"> & {
      */
     value: PutStampedStep;
     case: "putStamped";
+  } | {
+    /**
+     * @generated from field: shardd.v1.IndexStampedStep index_stamped = 7;
+     */
+    value: IndexStampedStep;
+    case: "indexStamped";
   } | { case: undefined; value?: undefined };
 };
 
@@ -452,6 +463,28 @@ export type PutStampedStep = Message<"shardd.v1.PutStampedStep"> & {
  */
 export const PutStampedStepSchema: GenMessage<PutStampedStep> = /*@__PURE__*/
   messageDesc(file_kv, 14);
+
+/**
+ * @generated from message shardd.v1.IndexStampedStep
+ */
+export type IndexStampedStep = Message<"shardd.v1.IndexStampedStep"> & {
+  /**
+   * @generated from field: bytes key = 1;
+   */
+  key: Uint8Array;
+
+  /**
+   * @generated from field: uint64 ttl_ms = 2;
+   */
+  ttlMs: bigint;
+};
+
+/**
+ * Describes the message shardd.v1.IndexStampedStep.
+ * Use `create(IndexStampedStepSchema)` to create a new message.
+ */
+export const IndexStampedStepSchema: GenMessage<IndexStampedStep> = /*@__PURE__*/
+  messageDesc(file_kv, 15);
 
 /**
  * @generated from message shardd.v1.ModifyStep
@@ -526,7 +559,7 @@ export type ModifyStep = Message<"shardd.v1.ModifyStep"> & {
  * Use `create(ModifyStepSchema)` to create a new message.
  */
 export const ModifyStepSchema: GenMessage<ModifyStep> = /*@__PURE__*/
-  messageDesc(file_kv, 15);
+  messageDesc(file_kv, 16);
 
 /**
  * @generated from message shardd.v1.PutStep
@@ -548,7 +581,7 @@ export type PutStep = Message<"shardd.v1.PutStep"> & {
  * Use `create(PutStepSchema)` to create a new message.
  */
 export const PutStepSchema: GenMessage<PutStep> = /*@__PURE__*/
-  messageDesc(file_kv, 16);
+  messageDesc(file_kv, 17);
 
 /**
  * @generated from message shardd.v1.DeleteStep
@@ -565,7 +598,7 @@ export type DeleteStep = Message<"shardd.v1.DeleteStep"> & {
  * Use `create(DeleteStepSchema)` to create a new message.
  */
 export const DeleteStepSchema: GenMessage<DeleteStep> = /*@__PURE__*/
-  messageDesc(file_kv, 17);
+  messageDesc(file_kv, 18);
 
 /**
  * @generated from message shardd.v1.DeleteRangeStep
@@ -592,7 +625,7 @@ export type DeleteRangeStep = Message<"shardd.v1.DeleteRangeStep"> & {
  * Use `create(DeleteRangeStepSchema)` to create a new message.
  */
 export const DeleteRangeStepSchema: GenMessage<DeleteRangeStep> = /*@__PURE__*/
-  messageDesc(file_kv, 18);
+  messageDesc(file_kv, 19);
 
 /**
  * @generated from message shardd.v1.CheckStep
@@ -638,7 +671,7 @@ export type CheckStep = Message<"shardd.v1.CheckStep"> & {
  * Use `create(CheckStepSchema)` to create a new message.
  */
 export const CheckStepSchema: GenMessage<CheckStep> = /*@__PURE__*/
-  messageDesc(file_kv, 19);
+  messageDesc(file_kv, 20);
 
 /**
  * @generated from message shardd.v1.BatchRequest
@@ -665,7 +698,7 @@ export type BatchRequest = Message<"shardd.v1.BatchRequest"> & {
  * Use `create(BatchRequestSchema)` to create a new message.
  */
 export const BatchRequestSchema: GenMessage<BatchRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 20);
+  messageDesc(file_kv, 21);
 
 /**
  * @generated from message shardd.v1.BatchResponse
@@ -692,7 +725,7 @@ export type BatchResponse = Message<"shardd.v1.BatchResponse"> & {
  * Use `create(BatchResponseSchema)` to create a new message.
  */
 export const BatchResponseSchema: GenMessage<BatchResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 21);
+  messageDesc(file_kv, 22);
 
 /**
  * @generated from message shardd.v1.ScanRequest
@@ -734,7 +767,7 @@ export type ScanRequest = Message<"shardd.v1.ScanRequest"> & {
  * Use `create(ScanRequestSchema)` to create a new message.
  */
 export const ScanRequestSchema: GenMessage<ScanRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 22);
+  messageDesc(file_kv, 23);
 
 /**
  * @generated from message shardd.v1.Row
@@ -766,7 +799,7 @@ export type Row = Message<"shardd.v1.Row"> & {
  * Use `create(RowSchema)` to create a new message.
  */
 export const RowSchema: GenMessage<Row> = /*@__PURE__*/
-  messageDesc(file_kv, 23);
+  messageDesc(file_kv, 24);
 
 /**
  * @generated from message shardd.v1.ScanResponse
@@ -798,7 +831,7 @@ export type ScanResponse = Message<"shardd.v1.ScanResponse"> & {
  * Use `create(ScanResponseSchema)` to create a new message.
  */
 export const ScanResponseSchema: GenMessage<ScanResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 24);
+  messageDesc(file_kv, 25);
 
 /**
  * @generated from message shardd.v1.CountRequest
@@ -825,7 +858,7 @@ export type CountRequest = Message<"shardd.v1.CountRequest"> & {
  * Use `create(CountRequestSchema)` to create a new message.
  */
 export const CountRequestSchema: GenMessage<CountRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 25);
+  messageDesc(file_kv, 26);
 
 /**
  * @generated from message shardd.v1.CountResponse
@@ -862,7 +895,7 @@ export type CountResponse = Message<"shardd.v1.CountResponse"> & {
  * Use `create(CountResponseSchema)` to create a new message.
  */
 export const CountResponseSchema: GenMessage<CountResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 26);
+  messageDesc(file_kv, 27);
 
 /**
  * @generated from message shardd.v1.EstimateRequest
@@ -889,7 +922,7 @@ export type EstimateRequest = Message<"shardd.v1.EstimateRequest"> & {
  * Use `create(EstimateRequestSchema)` to create a new message.
  */
 export const EstimateRequestSchema: GenMessage<EstimateRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 27);
+  messageDesc(file_kv, 28);
 
 /**
  * @generated from message shardd.v1.EstimateResponse
@@ -911,7 +944,7 @@ export type EstimateResponse = Message<"shardd.v1.EstimateResponse"> & {
  * Use `create(EstimateResponseSchema)` to create a new message.
  */
 export const EstimateResponseSchema: GenMessage<EstimateResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 28);
+  messageDesc(file_kv, 29);
 
 /**
  * @generated from message shardd.v1.CommitRequest
@@ -943,7 +976,7 @@ export type CommitRequest = Message<"shardd.v1.CommitRequest"> & {
  * Use `create(CommitRequestSchema)` to create a new message.
  */
 export const CommitRequestSchema: GenMessage<CommitRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 29);
+  messageDesc(file_kv, 30);
 
 /**
  * @generated from message shardd.v1.CommitResponse
@@ -970,7 +1003,7 @@ export type CommitResponse = Message<"shardd.v1.CommitResponse"> & {
  * Use `create(CommitResponseSchema)` to create a new message.
  */
 export const CommitResponseSchema: GenMessage<CommitResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 30);
+  messageDesc(file_kv, 31);
 
 /**
  * @generated from message shardd.v1.ClaimRequest
@@ -1002,7 +1035,7 @@ export type ClaimRequest = Message<"shardd.v1.ClaimRequest"> & {
  * Use `create(ClaimRequestSchema)` to create a new message.
  */
 export const ClaimRequestSchema: GenMessage<ClaimRequest> = /*@__PURE__*/
-  messageDesc(file_kv, 31);
+  messageDesc(file_kv, 32);
 
 /**
  * @generated from message shardd.v1.ClaimResponse
@@ -1019,7 +1052,155 @@ export type ClaimResponse = Message<"shardd.v1.ClaimResponse"> & {
  * Use `create(ClaimResponseSchema)` to create a new message.
  */
 export const ClaimResponseSchema: GenMessage<ClaimResponse> = /*@__PURE__*/
-  messageDesc(file_kv, 32);
+  messageDesc(file_kv, 33);
+
+/**
+ * @generated from message shardd.v1.LockRequest
+ */
+export type LockRequest = Message<"shardd.v1.LockRequest"> & {
+  /**
+   * @generated from field: bytes claim = 1;
+   */
+  claim: Uint8Array;
+
+  /**
+   * @generated from field: bool new_run = 2;
+   */
+  newRun: boolean;
+
+  /**
+   * @generated from field: repeated bytes keys = 3;
+   */
+  keys: Uint8Array[];
+
+  /**
+   * @generated from field: bool no_wait = 4;
+   */
+  noWait: boolean;
+
+  /**
+   * @generated from field: shardd.v1.LockRange first = 5;
+   */
+  first?: LockRange | undefined;
+
+  /**
+   * @generated from field: shardd.v1.Protect protect = 6;
+   */
+  protect?: Protect | undefined;
+
+  /**
+   * @generated from field: repeated bytes read_tokens = 7;
+   */
+  readTokens: Uint8Array[];
+
+  /**
+   * @generated from field: uint32 hold_ms = 8;
+   */
+  holdMs: number;
+
+  /**
+   * @generated from field: string run_id = 9;
+   */
+  runId: string;
+};
+
+/**
+ * Describes the message shardd.v1.LockRequest.
+ * Use `create(LockRequestSchema)` to create a new message.
+ */
+export const LockRequestSchema: GenMessage<LockRequest> = /*@__PURE__*/
+  messageDesc(file_kv, 34);
+
+/**
+ * @generated from message shardd.v1.LockRange
+ */
+export type LockRange = Message<"shardd.v1.LockRange"> & {
+  /**
+   * @generated from field: bytes start = 1;
+   */
+  start: Uint8Array;
+
+  /**
+   * @generated from field: bytes end = 2;
+   */
+  end: Uint8Array;
+};
+
+/**
+ * Describes the message shardd.v1.LockRange.
+ * Use `create(LockRangeSchema)` to create a new message.
+ */
+export const LockRangeSchema: GenMessage<LockRange> = /*@__PURE__*/
+  messageDesc(file_kv, 35);
+
+/**
+ * @generated from message shardd.v1.Protect
+ */
+export type Protect = Message<"shardd.v1.Protect"> & {
+  /**
+   * @generated from field: repeated bytes read_tokens = 1;
+   */
+  readTokens: Uint8Array[];
+
+  /**
+   * @generated from field: repeated shardd.v1.BatchStep steps = 2;
+   */
+  steps: BatchStep[];
+
+  /**
+   * @generated from field: repeated bytes keys = 3;
+   */
+  keys: Uint8Array[];
+
+  /**
+   * @generated from field: shardd.v1.ScanRequest scan = 4;
+   */
+  scan?: ScanRequest | undefined;
+};
+
+/**
+ * Describes the message shardd.v1.Protect.
+ * Use `create(ProtectSchema)` to create a new message.
+ */
+export const ProtectSchema: GenMessage<Protect> = /*@__PURE__*/
+  messageDesc(file_kv, 36);
+
+/**
+ * @generated from message shardd.v1.LockResponse
+ */
+export type LockResponse = Message<"shardd.v1.LockResponse"> & {
+  /**
+   * @generated from field: bytes claim = 1;
+   */
+  claim: Uint8Array;
+
+  /**
+   * @generated from field: bool granted = 2;
+   */
+  granted: boolean;
+
+  /**
+   * @generated from field: repeated shardd.v1.Row rows = 3;
+   */
+  rows: Row[];
+
+  /**
+   * @generated from field: uint32 answered = 4;
+   */
+  answered: number;
+
+  /**
+   * @generated from field: bytes read_token = 5;
+   */
+  readToken: Uint8Array;
+};
+
+/**
+ * Describes the message shardd.v1.LockResponse.
+ * Use `create(LockResponseSchema)` to create a new message.
+ */
+export const LockResponseSchema: GenMessage<LockResponse> = /*@__PURE__*/
+  messageDesc(file_kv, 37);
 
 /**
  * @generated from service shardd.v1.KVService
@@ -1120,6 +1301,14 @@ export const KVService: GenService<{
     methodKind: "unary";
     input: typeof ClaimRequestSchema;
     output: typeof ClaimResponseSchema;
+  },
+  /**
+   * @generated from rpc shardd.v1.KVService.Lock
+   */
+  lock: {
+    methodKind: "unary";
+    input: typeof LockRequestSchema;
+    output: typeof LockResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_kv, 0);

@@ -51,6 +51,12 @@ class Writes:
         self._stamped.append(Stamped())
         return self._stamped[-1]
 
+    def index_stamped(self, key: Data, *, ttl: Duration | None = None) -> None:
+        """Stores under a key the key that the latest put_stamped gets. Own reads and later steps cannot use that value."""
+        if not self._stamped:
+            raise InvalidError("index_stamped needs a put_stamped before it")
+        self._add(Step(index_stamped={"key": self._span.key(key), "ttl_ms": to_millis(ttl)}))
+
     def delete(self, key: Data) -> None:
         """Removes a key, which need not exist."""
         self._add(Step(delete={"key": self._span.key(key)}))
@@ -138,7 +144,7 @@ class Overlay:
             span = Span(step.delete_range.start, step.delete_range.end or None)
             self.cleared.append(span)
             self.steps = {key: steps for key, steps in self.steps.items() if key not in span}
-        elif kind in ("put", "delete", "modify"):
+        elif kind in ("put", "delete", "modify", "index_stamped"):
             key = getattr(step, kind).key
             if _replaces(step):
                 self.steps[key] = [step]
@@ -167,7 +173,7 @@ class Overlay:
             span = Span(b"", b"") if cleared.end is None else span & Span(cleared.end)
         return [part for part in (*parts, span) if not part.empty]
 
-    def row(self, key: bytes, stored: Row | None) -> Row | None:
+    def row(self, key: bytes, stored: Row | None, keys_only: bool = False) -> Row | None:
         """Returns the row as the commit will leave it."""
         if self.hides(key):
             stored = None
@@ -175,6 +181,10 @@ class Overlay:
             return stored
         value, expires = (stored.value, stored.expires) if stored else (None, None)
         for step in self.steps[key]:
+            if step.HasField("index_stamped"):
+                if not keys_only:
+                    raise InvalidError(f"the row {key[:64]!r} holds a stamped key, which is known only after the commit")
+                step = Step(modify={"put": b"", "ttl_ms": step.index_stamped.ttl_ms})
             expires = _expiry(step, value is None, expires)
             value = _apply(step, value)
         return None if value is None else Row(key, value, UNCOMMITTED, expires)

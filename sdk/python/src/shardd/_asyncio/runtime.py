@@ -68,6 +68,10 @@ def wait_if_blocking(_flag: "Flag", _timeout: float) -> None:
     """Does nothing, because a plain function must not block the loop."""
 
 
+def mutex() -> asyncio.Lock:
+    return asyncio.Lock()
+
+
 async def let_others_run() -> None:
     await asyncio.sleep(0)
 

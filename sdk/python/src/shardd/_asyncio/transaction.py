@@ -1,20 +1,19 @@
 """Batches and transactions."""
 
 import inspect
-import os
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import suppress
 from typing import TypeVar
 
-from .._errors import ConditionFailedError, ConflictError, HistoryLostError, InvalidError, LockLostError, NotDoneError, ShardError
-from .._proto import BATCH, CLAIM, COMMIT, MAX_KEYS, TRACKED, WITH_EXPIRY, Message, Method
-from .._retry import FIRST_LIMIT, Write
-from .._types import Committed, Count, Data, Keys, Row, Span, span_of, to_keys
+from .._errors import ConditionFailedError, ConflictError, HistoryLostError, InvalidError, LockLostError, NotDoneError
+from .._proto import BATCH, COMMIT, MAX_KEYS, TRACKED, WITH_EXPIRY, Message, Method
+from .._retry import Write
+from .._types import Committed, Count, Data, Keys, Row, Span, span_of, to_keys, to_row
 from .._writes import Overlay, Writes
 from . import runtime
+from .locking import LONGEST_HOLD, TransactionReader
 from .nodes import Context
-from .reads import Reader, report_scan, scan_span
+from .reads import report_scan, rows_in, scan_span
 
 T = TypeVar("T")
 
@@ -113,22 +112,23 @@ class Transaction(_Atomic):
 
     def __init__(self, context: Context, span: Span, *, writable: bool, caller_renews: bool = True, at: int = 0) -> None:
         super().__init__(context, span)
-        self._writable, self._caller_renews, self._at = writable, caller_renews, at
-        self._reader = Reader(context, TRACKED if writable else WITH_EXPIRY)
+        self._writable = writable
+        self._reader = TransactionReader(context, TRACKED if writable else WITH_EXPIRY, span, caller_renews, at)
         self._overlay = Overlay()
 
-    def _add(self, step: Message) -> None:
+    def _require_writable(self) -> None:
         if not self._writable:
             raise InvalidError("this transaction can only read: use update or begin")
+
+    def _add(self, step: Message) -> None:
+        self._require_writable()
         super()._add(step)
         self._overlay.add(step)
 
     async def _begin(self, context: Context) -> None:
         self._require_open()
         if not self._reader.state.token:
-            await self._reader.begin(context, self._span, caller_renews=self._caller_renews, version=self._at)
-            if self._ended:
-                self._reader.state.end()
+            await self._reader.snapshot(context)
             self._require_open()
 
     def _read_failed(self, error: BaseException) -> None:
@@ -199,6 +199,55 @@ class Transaction(_Atomic):
                         rows, size = rows + sign, size + sign * (len(key) + len(row.value))
         return Count(rows, size)
 
+    async def lock(self, *keys: Data) -> list[Row | None]:
+        """Waits until no other transaction has locked the keys, locks them, and returns their present rows as get_rows does.
+
+        Other locks and writes of the keys then wait until this transaction ends. It raises ConflictError after the timeout, or if
+        an earlier read has changed, so lock before you read. No order of calls deadlocks, but a lock can be lost, which makes the
+        commit conflict. One call may have 1,024 keys.
+        """
+        return await self._lock("lock", keys, waits=True) or []
+
+    async def try_lock(self, *keys: Data) -> list[Row | None] | None:
+        """Is lock without waiting. If any of the keys is taken, it locks none and returns None."""
+        return await self._lock("try-lock", keys, waits=False)
+
+    async def _lock(self, operation: str, keys: Iterable[Data], *, waits: bool) -> list[Row | None] | None:
+        wanted = to_keys(self._span, keys)
+        overlay = self._overlay.of(wanted)
+        self._require_writable()
+        self._require_open()
+        if not wanted:
+            return []
+        with self._context.report(operation) as context:
+            try:
+                response = await self._reader.lock(context, wanted, waits=waits)
+                if not response.granted:
+                    return None
+                stored = rows_in(response, wanted) + await self._reader.get(context, wanted[response.answered :])
+            except BaseException as error:
+                self._read_failed(error)
+                raise
+        return [overlay.row(key, row) for key, row in zip(wanted, stored, strict=True)]
+
+    async def lock_first(self, keys: Keys | None = None) -> Row | None:
+        """Locks and returns the first row of a range that no transaction has locked, not even this one, or returns None.
+
+        It never waits for a lock, so many consumers can share a queue. The transaction depends only on that row.
+        """
+        span = self._span if keys is None else self._span.require(span_of(keys))
+        self._require_writable()
+        self._require_open()
+        with self._context.report("lock-first") as context:
+            try:
+                while not span.empty and (found := (await self._reader.lock_first(context, span)).rows):
+                    if row := self._overlay.row(found[0].key, to_row(found[0])):
+                        return row
+            except BaseException as error:
+                self._read_failed(error)
+                raise
+        return None
+
     def scan(
         self,
         keys: Keys | None = None,
@@ -222,7 +271,7 @@ class Transaction(_Atomic):
         if limit == 0:
             return
         async for key, stored in self._merge(context, span, overlay, limit, reverse, keys_only):
-            if row := overlay.row(key, stored):
+            if row := overlay.row(key, stored, keys_only):
                 yield row._replace(value=b"") if keys_only else row
                 count += 1
                 if count == limit:
@@ -262,6 +311,25 @@ class Transaction(_Atomic):
                 await runtime.let_others_run()  # a task that nobody awaits may be about to read
             return await self._commit(context)
 
+    async def _commit(self, context: Context) -> Committed:
+        if not (locks := self._reader.locks) or self._ended:
+            return await super()._commit(context)
+        self._claim = await locks.take_for_commit()
+        try:
+            return await super()._commit(context)
+        finally:
+            commit_has_released = self._write and (self.committed or isinstance(self._refusal, ConflictError))
+            if not commit_has_released:
+                await locks.unlock(self._claim)
+
+    async def _close(self) -> None:
+        """Is rollback that waits for the release of the locks."""
+        try:
+            if locks := self._reader.locks:
+                await locks.unlock(locks.take())
+        finally:
+            self.rollback()
+
     def _end(self) -> tuple[Method, Message]:
         self.rollback()
         if self._failure:
@@ -271,9 +339,9 @@ class Transaction(_Atomic):
         return COMMIT, COMMIT.request(steps=self._steps, read_tokens=self._reader.read_tokens, claim=self._claim)
 
     def rollback(self) -> None:
-        """Ends the transaction, and discards its writes. After commit, it does nothing."""
+        """Ends the transaction, discards its writes and releases its locks. After commit, it does nothing."""
         self._ended = True
-        self._reader.state.end()
+        self._reader.end()
 
     async def __aenter__(self) -> "Transaction":
         await self.read_version()
@@ -284,80 +352,50 @@ class Transaction(_Atomic):
             if kind is None and not self._ended:
                 await self.commit()
         finally:
-            self.rollback()
+            await self._close()
 
 
 async def update(context: Context, span: Span, function: Callable[[Transaction], Awaitable[T]]) -> T:
-    deadline, conflicts, caller_renews, pid = time.monotonic() + context.timeout, 0, True, os.getpid()
-    claim: Message | None = None
+    deadline, conflicts, caller_renews = time.monotonic() + context.timeout, 0, True
+    lost: dict[str, object] = {}
+    earlier, took, keys_change = b"", 0.0, False
     while True:
         tx = Transaction(context, span, writable=True, caller_renews=caller_renews)
-        tx._in_update = True
+        tx._in_update, reader, claims = True, tx._reader, conflicts >= _CLAIM_AFTER
         began = time.monotonic()
         try:
-            if claim is None:
+            if conflicts:
+                locks = reader.inherit(earlier)
+                locks.hold, locks.until = min(LONGEST_HOLD, 1 + 2 * took), deadline
+            if claims:
+                await reader.claim(context, lost, each_read=keys_change)
+            try:
                 result = await function(tx)
-            else:
-                tx._claim = (await context.read(CLAIM, claim)).claim
-                began = time.monotonic()
-                result = await _run_claimed(context, tx, claim, deadline, function)
+            finally:
+                took = time.monotonic() - began - (reader.locks.waited if reader.locks else 0)
             if inspect.iscoroutine(result):
                 result.close()
                 raise TypeError("the function has returned a coroutine, which would run after the commit")
-            took = time.monotonic() - began
             await runtime.let_others_run()  # a task that nobody awaits may be about to read
-            try:
-                await tx._commit(context)
-            except ConflictError:
-                conflicts += 1
-                if time.monotonic() >= deadline:
-                    raise
-                if conflicts >= _CLAIM_AFTER:
-                    claim = _claim_of(tx, took)
-            else:
-                return result
+            await tx._commit(context)
+            return result
         except Exception:
-            # A read has lost its snapshot, so whatever the function has made of that does not count.
-            if tx._write or not isinstance(tx._failure, HistoryLostError) or time.monotonic() >= deadline:
+            # If a read has failed so, whatever the function has made of that does not count.
+            cause = tx._refusal if tx._write else tx._failure
+            if not isinstance(cause, (ConflictError, HistoryLostError)) or time.monotonic() >= deadline:
                 raise
-            caller_renews = False  # the function may have kept the renewals from running
         finally:
-            tx.rollback()
-            commit_has_released = tx._write and (tx.committed or isinstance(tx._refusal, ConflictError))
-            if tx._claim and not commit_has_released and pid == os.getpid():
-                await _release(context.for_upkeep(FIRST_LIMIT), tx._claim)
+            await tx._close()
+        earlier = reader.locks.earlier if reader.locks else b""
+        if isinstance(cause, HistoryLostError):
+            caller_renews = False  # the function may have kept the renewals from running
+        else:
+            conflicts, lost, keys_change = conflicts + 1, _keys_of(tx), keys_change or claims or reader.explicit
 
 
-async def _release(context: Context, claim: bytes) -> None:
-    async def run() -> None:
-        with suppress(Exception):  # it runs out anyway
-            await context.read(COMMIT, COMMIT.request(claim=claim), once=True)
-
-    await context.clean_up(run)
-
-
-def _claim_of(tx: Transaction, took: float) -> Message:
+def _keys_of(tx: Transaction) -> dict[str, object]:
+    """Returns what the next run should lock before it begins."""
+    if tx._reader.explicit:  # it may have skipped to a key that the next run will not want
+        return {}
     writes = [step for step in tx._steps if not step.HasField("check")]  # a claim on a lock would hold up its renewal
-    return CLAIM.request(read_tokens=tx._reader.read_tokens, steps=writes, hold_ms=int(min(5, 1 + 2 * took) * 1000))
-
-
-async def _run_claimed(
-    context: Context, tx: Transaction, claim: Message, deadline: float, function: Callable[[Transaction], Awaitable[T]]
-) -> T:
-    """Runs the function, and renews its claim meanwhile."""
-    stop, pool = runtime.Flag(), context.nodes.pool()
-
-    async def renew() -> None:
-        with suppress(ShardError):  # without the claim, the transaction may need another run
-            while not await stop.wait(claim.hold_ms / 2000) and time.monotonic() < deadline and not pool.closed:
-                renewal = CLAIM.request(claim=tx._claim)
-                renewal.MergeFrom(claim)
-                tx._claim = (await context.for_upkeep(FIRST_LIMIT).read(CLAIM, renewal)).claim
-
-    task = pool.start(renew, stop)
-    try:
-        return await function(tx)
-    finally:
-        stop.set()
-        if not pool.closed:
-            await task.done.wait()
+    return {"read_tokens": tx._reader.read_tokens, "steps": writes}

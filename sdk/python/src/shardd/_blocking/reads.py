@@ -20,6 +20,12 @@ def read_options(at_follower: bool, stale: Duration | None, latest: bool = False
     return ReadOptions(with_expiry=True, at_follower=at_follower, max_staleness_ms=to_staleness(stale), latest=latest)
 
 
+def rows_in(response: Message, keys: list[bytes]) -> list[Row | None]:
+    """Returns the rows of the keys that a paged response covers."""
+    found = {row.key: row for row in map(to_row, response.rows)}
+    return [found.get(key) for key in keys[: response.answered]]
+
+
 class Reader:
     """Reads one consistent snapshot, unless its options are stale or latest. Without begin, the first response chooses it."""
 
@@ -33,6 +39,8 @@ class Reader:
 
     def begin(self, context: Context, span: Span, *, caller_renews: bool = True, version: int = 0) -> None:
         request = BEGIN.request(start=span.nonempty().start, end=span.end, caller_renews=caller_renews, version=version)
+        if self.read_tokens:
+            request.read_tokens.extend(list(self.read_tokens))
         response = self._call(context, BEGIN, request)
         self.state.keep(response.state_token, registered=not caller_renews)
         if self.state.token == response.state_token:
@@ -57,8 +65,6 @@ class Reader:
         response = self._call(context, method, request)
         if response.state_token and not self.state.token:
             self.state.keep(response.state_token)
-        if options.track:
-            self.read_tokens.append(response.read_token)
         return response
 
     def get(self, context: Context, keys: list[bytes], *, untracked: bool = False) -> list[Row | None]:
@@ -66,8 +72,7 @@ class Reader:
         options = WITH_EXPIRY if untracked else self._options
         while asked := keys[len(rows) : len(rows) + MAX_KEYS]:
             response = self._read(context, MULTI_GET, MULTI_GET.request(keys=asked, read=options, paged=True), bool(rows))
-            found = {row.key: row for row in map(to_row, response.rows)}
-            rows += [found.get(key) for key in asked[: response.answered]]
+            rows += rows_in(response, asked)
         return rows
 
     def count(self, context: Context, span: Span) -> Count:

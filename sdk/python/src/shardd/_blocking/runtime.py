@@ -53,6 +53,10 @@ def wait_if_blocking(flag: "Flag", timeout: float) -> None:
     flag.wait(timeout)
 
 
+def mutex() -> "threading.Lock":
+    return threading.Lock()
+
+
 def let_others_run() -> None:
     """Does nothing, because threads need no turn."""
 
