@@ -106,7 +106,7 @@ export const troubleBadge = shard => trouble(shard) && badge(trouble(shard) === 
 
 function troubleCard() {
   const groups = Map.groupBy(state.shards.values(), trouble), ill = troubles.flatMap(name => groups.get(name) ?? []);
-  if (!ill.length) return null;
+  if (!ill.length) return h('section', {id: 'trouble', hidden: true}); // the cards below keep their places, and so their canvases
   const list = table(['Shard', 'State', 'Voters up', 'Keys'], ill.slice(0, maxTroubled).map(s => {
     const {up, all} = liveVoters(s);
     return [link('s' + s.shard_id), troubleBadge(s), h('span.nowrap', `${up} of ${all}`), range(s)];
