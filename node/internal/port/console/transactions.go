@@ -2,7 +2,6 @@ package console
 
 import (
 	"context"
-	"fmt"
 	"sync"
 
 	"google.golang.org/grpc/codes"
@@ -55,7 +54,7 @@ func openViews(list *pb.ListViewsResponse, err error) object {
 	return object{"views": views, "count": len(list.Views), "silent_nodes": append([]uint64{}, list.SilentNodes...)}
 }
 
-// lockList shows the ids of batches as shardctl does. As numbers, they would be too large for JavaScript.
+// lockList marks the ranges among the locked keys, because the text of an open end is as empty as that of no end.
 func lockList(list *pb.ListLocksResponse, err error) object {
 	out := part(list, err)
 	if err != nil {
@@ -63,11 +62,7 @@ func lockList(list *pb.ListLocksResponse, err error) object {
 	}
 	for i, l := range list.Locks {
 		lock := out["locks"].([]any)[i].(object)
-		lock["batch_id"] = ""
-		if l.BatchId != 0 {
-			lock["batch_id"] = fmt.Sprintf("%016x", l.BatchId)
-		}
-		for j, k := range l.Keys { // the text of an open end is empty too
+		for j, k := range l.Keys {
 			lock["keys"].([]any)[j].(object)["is_range"] = len(k.End) > 0
 		}
 	}

@@ -437,7 +437,8 @@ func (n askedNode) Findings(ctx context.Context) (*pb.HealthResponse, error) {
 type object = map[string]any
 
 // toObject returns a message with the field names of admin.proto. Unlike protojson it keeps numbers as numbers, and shows
-// bytes as keys: in the responses that the console passes on, all bytes are routing keys.
+// bytes as keys: in the responses that the console passes on, all bytes are routing keys. A fixed64 is a random id, which is too
+// large for JavaScript's numbers. It is shown in hex, as shardctl does, and is empty if it is 0.
 func toObject(message proto.Message) object {
 	m := message.ProtoReflect()
 	out := object{}
@@ -457,6 +458,11 @@ func toObject(message proto.Message) object {
 				pairs[key.String()] = toValue(value)
 			}
 			out[f.TextName()] = pairs
+		case f.Kind() == protoreflect.Fixed64Kind:
+			out[f.TextName()] = ""
+			if v.Uint() != 0 {
+				out[f.TextName()] = fmt.Sprintf("%016x", v.Uint())
+			}
 		case f.Message() == nil || m.Has(f):
 			out[f.TextName()] = toValue(v)
 		}

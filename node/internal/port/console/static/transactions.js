@@ -32,11 +32,11 @@ const lockRow = l => [
 ];
 
 const lockList = ({locks, truncated, unreachable_nodes: silent}) => [
-  locks.length ? table(['Shard', 'State', 'For', 'Batch', 'Coordinator', 'Client', 'Keys'], locks.map(lockRow))
+  locks.length ? table(['Shard', 'State', 'For', 'Holder', 'Coordinator', 'Client', 'Keys'], locks.map(lockRow))
     : none(silent, 'No key is locked, and no request is waiting.'),
   truncated && h('p.dim', 'There are more locks than these oldest ones.'),
   unheard(silent, 'the locks of the shards with a leader there'),
-  h('p.dim.small', linked('`shardctl locks` shows the same, also for one shard or key.')),
+  h('p.dim.small', linked('The holder is a batch or a transaction. `shardctl locks` shows the same, also for one shard or key.')),
 ];
 
 export const transactionsPage = () => loaded(state.views.transactions, view => [
