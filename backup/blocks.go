@@ -64,9 +64,12 @@ func (e *encoder) add(r Row) {
 }
 
 func (e *encoder) endBlock() {
-	if len(e.block) == 0 {
-		return
+	if len(e.block) > 0 {
+		e.writeBlock()
 	}
+}
+
+func (e *encoder) writeBlock() {
 	if need := blockHeader + s2.MaxEncodedLen(len(e.block)); cap(e.out)-len(e.out) < need {
 		more := max(need, min(3*len(e.out), FileBytes+maxBlock-len(e.out)))
 		e.out = appendInSteps(make([]byte, 0, len(e.out)+more), e.out)
@@ -181,11 +184,16 @@ func (d *decoder) nextBlock() bool {
 	if !d.fill(int(length)) {
 		return false
 	}
-	n, err := s2.DecodedLen(d.body)
-	if err != nil || n > maxBlock || crc(d.body) != sum {
+	return d.decodeBlock(d.body, sum, at)
+}
+
+// decodeBlock checks and decompresses the body of the block at an offset.
+func (d *decoder) decodeBlock(body []byte, sum uint32, at int64) bool {
+	n, err := s2.DecodedLen(body)
+	if err != nil || n > maxBlock || crc(body) != sum {
 		return d.damaged("the block at byte %d does not match its checksum", at)
 	}
-	if d.block, err = s2.Decode(slices.Grow(d.block[:0], n), d.body); err != nil {
+	if d.block, err = s2.Decode(slices.Grow(d.block[:0], n), body); err != nil {
 		return d.damaged("the block at byte %d: %v", at, err)
 	}
 	d.rest = d.block
@@ -207,4 +215,46 @@ func (d *decoder) fill(n int) bool {
 	}
 	_, _ = d.hash.Write(d.body) // never fails
 	return true
+}
+
+// BlockEncoder builds the blocks of a bulk import, which belong to no object. Its zero value is ready for use.
+type BlockEncoder struct{ e encoder }
+
+// Add adds a row, and returns the size of the blocks that are complete.
+func (b *BlockEncoder) Add(r Row) int {
+	b.e.add(r)
+	return len(b.e.out)
+}
+
+// Take returns the blocks with all rows since its last call. They are valid until the next Add.
+func (b *BlockEncoder) Take() []byte {
+	b.e.endBlock()
+	blocks := b.e.out
+	b.e.reset()
+	return blocks
+}
+
+// EndBlock completes a block, even if that has no rows.
+func (b *BlockEncoder) EndBlock() { b.e.writeBlock() }
+
+// BlockDecoder reads the blocks of a BlockEncoder. Its zero value has no rows.
+type BlockDecoder struct{ d decoder }
+
+// Load decodes the first of some blocks into the decoder's own memory, and returns the others.
+func (b *BlockDecoder) Load(blocks []byte) (others []byte, _ error) {
+	b.d.object.Path, b.d.rest, b.d.err = "a batch of rows", nil, nil
+	if len(blocks) < blockHeader || int64(binary.BigEndian.Uint32(blocks)) > int64(len(blocks)-blockHeader) {
+		return nil, damaged(b.d.object.Path, "it ends inside a block")
+	}
+	end := blockHeader + int(binary.BigEndian.Uint32(blocks))
+	b.d.decodeBlock(blocks[blockHeader:end], binary.BigEndian.Uint32(blocks[4:]), 0)
+	return blocks[end:], b.d.err
+}
+
+// Next returns the next row of the block, which is valid until the next call, or nil at its end.
+func (b *BlockDecoder) Next() (*Row, error) {
+	if len(b.d.rest) == 0 || !b.d.nextRow() {
+		return nil, b.d.err
+	}
+	return &b.d.row, nil
 }

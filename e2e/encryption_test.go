@@ -64,6 +64,8 @@ func TestNoRowReachesTheVolumeOfAnEncryptedNodeInClear(t *testing.T) {
 	}
 	c.Backup("create", "all")
 	c.Backup("restore", "all", "--to-prefix", "copy/")
+	c.MustCtl("import", "--bulk", testutil.WriteFile(t, filepath.Join(t.TempDir(), "rows"),
+		fmt.Sprintf(`{"key":"bulk/%s","value":"%[1]s"}`, secretMarker)))
 	newcomer := c.Join(3)
 	for _, s := range c.Shards() {
 		c.Do(harness.Add(s.GetShardId(), newcomer))

@@ -93,6 +93,21 @@ func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	return s.n.auth.RunRestore(req, out, m.restore)
 }
 
+// BulkImport implements RestoreService.
+func (s restoreService) BulkImport(stream pb.RestoreService_BulkImportServer) error {
+	m, err := s.n.needMember()
+	if err != nil {
+		return err
+	}
+	return s.n.auth.RunBulkImport(stream, func(ctx context.Context, plan *pb.BulkPlan) error {
+		last, err := m.restores.BulkImport(ctx, plan, stream)
+		if last != nil {
+			m.addEvent(eventlog.Imported(last, err))
+		}
+		return err
+	})
+}
+
 // Promote implements RestoreService.
 func (s restoreService) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.PromoteResponse, error) {
 	m, err := s.n.needMember()

@@ -41,7 +41,7 @@ const (
 	stageDiscarding = pb.RestoreStage_RESTORE_STAGE_DISCARDING
 )
 
-var errEnded = finalError{status.Error(codes.FailedPrecondition, "another command has finished or abandoned this restore: see `shardctl backup status`")}
+var errEnded = finalError{status.Error(codes.FailedPrecondition, "another command has finished or abandoned this restore or import: see `shardctl backup status`")}
 
 // restoreName identifies a restore by its backup, its restore point and its prefixes. The keys of its records are made from it.
 type restoreName [16]byte
@@ -69,8 +69,8 @@ func (j *job) findUnfinished(ctx context.Context) (own *pb.ReplayState, _ error)
 		case u.name == j.name && u.Stage != stageDiscarding:
 			own = u.ReplayState
 		case u.name == j.name || spansOf(u.Bounds).Meets(wire.Spans{j.target}):
-			return nil, finalError{status.Errorf(codes.FailedPrecondition, "an unfinished restore of backup %s has closed keys of the target: %s",
-				u.BackupId, remedy(u.ReplayState))}
+			return nil, finalError{status.Errorf(codes.FailedPrecondition, "an unfinished %s has closed keys of the target: %s",
+				describe(u.ReplayState), remedy(u.ReplayState))}
 		}
 	}
 	return own, nil
@@ -144,6 +144,7 @@ func (j *job) claimTarget(ctx context.Context, r *replayer, spans wire.Spans) er
 			old = &pb.ReplayState{
 				RestoreId: j.name.id(), Url: j.req.Url, BackupId: j.manifest.ID, At: at, Prefix: j.from, ToPrefix: j.to,
 				StartKey: j.target.Start[1:], EndKey: j.target.End[1:], Bounds: boundsOf(spans), Stage: stageEmpty,
+				BulkImport: j.upload != nil,
 			}
 		}
 		old.Token = cmp.Or(old.Token, token) // an interrupted attempt to abandon the restore has removed it
@@ -227,7 +228,11 @@ func (j *job) leaveTarget(ctx context.Context, r *replayer, isNew bool, failure 
 func (j *job) noteFilling(state *pb.ReplayState) {
 	p := j.Snapshot()
 	state.Heartbeat, state.Error = state.Heartbeat+1, ""
-	j.noteProgress(state, "restored %d of %d rows", p.Rows, p.TotalRows)
+	verb := "restored"
+	if state.BulkImport {
+		verb = "imported"
+	}
+	j.noteProgress(state, "%s %d of %d rows", verb, p.Rows, p.TotalRows)
 }
 
 // hasHeartbeat reports whether a record is driven by a call of Restore, and not by the meta shard's leader.

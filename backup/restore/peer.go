@@ -44,12 +44,17 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	} else if resp.Stamp >= cmd.Version {
 		return resp, nil
 	}
-	if err := s.staging.Acquire(ctx, 1); err != nil {
-		return nil, errcode.Status(err)
+	read := func(add engine.RowFunc) error { return s.readRows(ctx, req, files, cmd.Span, add) }
+	if req.UploadNode != 0 { // it takes no token, because all replicas must read together; an import uploads one set at a time
+		read = func(add engine.RowFunc) error { return s.receiveRows(ctx, base.StoreID(req.UploadNode), &cmd, add) }
+	} else {
+		if err := s.staging.Acquire(ctx, 1); err != nil {
+			return nil, errcode.Status(err)
+		}
+		defer s.staging.Release(1)
 	}
-	defer s.staging.Release(1)
 	err = s.stageTables(shard.TablesOf(id, &cmd), storedBytes(files...), func(add engine.RowFunc) error {
-		return s.readRows(ctx, req, files, cmd.Span, func(key, value []byte, expiry uint64) error {
+		return read(func(key, value []byte, expiry uint64) error {
 			resp.Rows++
 			resp.Bytes += uint64(len(key) - 1 + len(value))
 			return add(key, value, expiry)
@@ -101,6 +106,14 @@ type stretch struct {
 
 const stretchBytes = 64 << 10
 
+// noteWork adds bytes to a stretch, and yields if that completes it.
+func (s *Service) noteWork(ctx context.Context, work *stretch, bytes int) {
+	if work.bytes += bytes; work.bytes >= stretchBytes {
+		s.cfg.Store.Yield(ctx, s.cfg.Clock.Boot()-work.began)
+		*work = stretch{began: s.cfg.Clock.Boot()}
+	}
+}
+
 // readRows passes on the rows of files whose new keys lie in span. Each file is read to its end, where its checksum is checked.
 func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files []backup.File, span wire.Span, add engine.RowFunc) error {
 	storage, err := backup.Open(req.Url, s.cfg.Storage)
@@ -130,10 +143,7 @@ func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files 
 				}
 				work.began += s.cfg.Clock.Boot() - from // waiting is no work
 			}
-			if work.bytes += len(key) + len(row.Value); work.bytes >= stretchBytes {
-				s.cfg.Store.Yield(ctx, s.cfg.Clock.Boot()-work.began)
-				work = stretch{began: s.cfg.Clock.Boot()}
-			}
+			s.noteWork(ctx, &work, len(key)+len(row.Value))
 			return add(key, row.Value, row.Expiry)
 		})
 		if err != nil {

@@ -111,8 +111,7 @@ func (p *piece) nextVersion() uint64 {
 
 var errOvertaken = errors.New("a target shard received writes while its rows were being staged")
 
-// stage has all replicas stage the rows of a command, and fills in their number. A majority of the voters is enough. The
-// others cost a snapshot each, so they get as long again.
+// stage has the replicas stage the rows of a command, and fills in their number.
 func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest, files []backup.File) error {
 	filesJSON, err := json.Marshal(files)
 	if err != nil {
@@ -122,6 +121,18 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest,
 		ShardId: uint64(d.Shard), Command: cmd.Append(nil), Url: p.req.Url, Files: filesJSON, Prefix: p.from, ToPrefix: p.to,
 		BytesPerSecond: p.req.BytesPerSecond / uint64(min(p.workers, len(p.pieces))), KeyId: p.manifest.KeyID,
 	}
+	stage := longjob.Bind(p.peers(), p.StageRows, peerClient.StageRows)
+	if p.upload != nil {
+		return p.stageUpload(ctx, d, cmd, req, stage)
+	}
+	return p.stageAll(ctx, d, cmd, req, stage)
+}
+
+type stageMethod = longjob.Method[pb.StageRowsRequest, pb.StageRowsResponse]
+
+// stageAll sends a request to all replicas. A majority of the voters is enough. The others cost a snapshot each, so they get as
+// long again.
+func (p *piece) stageAll(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest, req *pb.StageRowsRequest, stage stageMethod) (err error) {
 	var nodes, voters []base.StoreID
 	for _, r := range d.Replicas {
 		nodes = append(nodes, r.Store)
@@ -129,7 +140,7 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest,
 			voters = append(voters, r.Store)
 		}
 	}
-	began, stage := p.cfg.Clock.Boot(), longjob.Bind(p.peers(), p.StageRows, peerClient.StageRows)
+	began := p.cfg.Clock.Boot()
 	ctx, cancel := context.WithCancel(ctx)
 	replies := longjob.CallAll(nodes, func(node base.StoreID) (*pb.StageRowsResponse, error) { return stage(ctx, node, req) })
 	defer replies.Wait()
@@ -143,7 +154,7 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest,
 			fatal = finalError{errcode.AtNode(r.Node, r.Err)}
 		case r.Err != nil:
 			err = fmt.Errorf("stage rows of %s on %s: %s", d.Shard, r.Node, longjob.Text(r.Err))
-			p.log.Info("a replica could not read its rows from the backup", "reason", err)
+			p.log.Info("a replica could not stage its rows", "reason", err)
 		case r.Resp.Stamp >= cmd.Version:
 			p.above, fatal = r.Resp.Stamp, errOvertaken
 		case slices.Contains(voters, r.Node):

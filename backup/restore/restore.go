@@ -41,13 +41,14 @@ const (
 	workerRate = 32 << 20
 )
 
-// job fills one target. A call of Restore has one job, and one more for each keyspace that it replaces.
+// job fills one target. A call of Restore or BulkImport has one job, and one more for each keyspace that it replaces.
 type job struct {
 	*Service
 	*plan
 	*meter
 	total   backup.Summary      // of the files that overlap the target
 	point   *backup.PointSource // nil unless an archive is replayed over the backup
+	upload  *upload             // nil unless the rows come from the caller
 	req     *pb.RestoreRequest
 	log     *slog.Logger
 	rules   SplitRules
@@ -82,14 +83,19 @@ func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report fu
 	if err != nil {
 		return err
 	}
+	return j.supervise(ctx, report, func() error { return j.explain(ctx, j.run(ctx)) })
+}
+
+// supervise calls run, and reports the progress until that ends.
+func (j *job) supervise(ctx context.Context, report func(*pb.RestoreResponse) error, run func() error) error {
 	if err := report(j.Snapshot()); err != nil {
 		return err
 	}
-	s.running.Inc()
-	defer s.running.Dec()
-	j.log.Info("restore started", "files", j.total.Files, "bytes", j.Snapshot().TotalBytes, "dry run", req.DryRun)
+	j.running.Inc()
+	defer j.running.Dec()
+	j.log.Info("restore started", "files", j.total.Files, "bytes", j.Snapshot().TotalBytes, "dry run", j.req.DryRun)
 	ended := make(chan error, 1)
-	go func() { ended <- j.explain(ctx, j.run(ctx)) }()
+	go func() { ended <- run() }()
 	for {
 		select {
 		case <-time.After(time.Second):
@@ -302,6 +308,11 @@ func (j *job) fill(ctx context.Context) error {
 	}
 	if err := j.presplit(ctx); err != nil {
 		return err
+	}
+	if j.upload != nil {
+		if err := j.checkRoom(ctx); err != nil {
+			return err
+		}
 	}
 	j.Update(func(p *pb.RestoreResponse) { p.Phase = "ingesting" })
 	// The leaders of the new shards give out versions above the ceiling (T19). While clients read, the ceiling is seconds ahead of the clock.

@@ -6,7 +6,7 @@
 // its rows (closed.go). Rows are deleted only on request, to replace a keyspace or to abandon a restore (unfinished.go).
 //
 // A restore to a point of an archive then replays the changes since the backup (point.go), and a standby goes on doing so
-// (standby.go, follow.go).
+// (standby.go, follow.go). A bulk import is a restore whose rows come from the caller, and do pass through the coordinator (bulk.go).
 package restore
 
 import (
@@ -116,6 +116,8 @@ type Service struct {
 	// the network meanwhile, so a mutex would stop the clock of a test in virtual time.
 	calls *semaphore.Weighted
 
+	outlets sync.Map // from outletKey to *outlet, until a replica takes it
+
 	shown atomic.Pointer[pb.ReplayState] // the standby, while this node leads the meta shard
 
 	running                        prometheus.Gauge
@@ -130,9 +132,9 @@ func New(cfg Config) *Service {
 	return &Service{
 		cfg: cfg, staging: semaphore.NewWeighted(stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
 		calls:   semaphore.NewWeighted(math.MaxInt64),
-		running: f.Gauge("shardd_restore_running", "Restores that this node coordinates."),
+		running: f.Gauge("shardd_restore_running", "Restores and bulk imports that this node coordinates."),
 		stagedBytes: f.Counter("shardd_restore_staged_bytes_total",
-			"Bytes of keys and values that this node has read from backups and written as tables."),
+			"Bytes of keys and values that this node has read from backups or bulk imports, and written as tables."),
 		replayed: f.Counter("shardd_restore_replayed_changes_total", "Changes from an archive that this node has sent to the shards."),
 		standbyMoment: f.GaugeVec("shardd_restore_standby_restore_point_timestamp_seconds",
 			"Time of the last restore point that the standby has reached. Only the meta shard's leader reports it."),

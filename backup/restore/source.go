@@ -26,6 +26,9 @@ func (j *job) withStorage(f func(backup.Storage) error) error {
 
 // withLocation is withStorage for objects with any key.
 func (j *job) withLocation(f func(backup.Storage) error) error {
+	if j.upload != nil { // its manifest has no pages or lists to read
+		return f(nil)
+	}
 	return j.storageError(backup.Use(j.req.Url, j.cfg.Storage, f))
 }
 

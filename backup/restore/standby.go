@@ -103,7 +103,7 @@ func (j *job) checkStandby(standby *pb.ReplayState) error {
 		}
 	}
 	if !j.req.Follow && isStandby(standby) && (wire.Spans{j.target}).Meets(wire.Spans{targetOf(standby)}) {
-		return status.Error(codes.FailedPrecondition, "the cluster is a standby for keys of the target: restore under another prefix, "+
+		return status.Error(codes.FailedPrecondition, "the cluster is a standby for keys of the target: choose another prefix, "+
 			"or run `shardctl backup promote` first")
 	}
 	return nil

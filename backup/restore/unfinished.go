@@ -88,10 +88,20 @@ func (s *Service) localUnfinished(leads func() bool) (all []unfinished, _ error)
 	return all, errors.Join(err, it.Close())
 }
 
+// describe names an unfinished restore.
+func describe(state *pb.ReplayState) string {
+	if state.BulkImport {
+		return "bulk import " + state.RestoreId
+	}
+	return "restore of backup " + state.BackupId
+}
+
 // remedy says how to end an unfinished restore.
 func remedy(state *pb.ReplayState) string {
 	abandon := fmt.Sprintf("run `shardctl backup abandon %s`", state.RestoreId)
 	switch {
+	case state.Stage != stageDiscarding && state.BulkImport:
+		return "repeat its command with the same rows, or " + abandon
 	case state.Stage == stageDiscarding || state.BackupId == "":
 		return abandon + " again"
 	case state.At != "":
@@ -110,9 +120,9 @@ func (s *Service) CheckUnfinished(leads func() bool) (warning string, trouble er
 	var running, stopped []string
 	for _, u := range all {
 		if u.Error == "" {
-			running = append(running, fmt.Sprintf("the restore of backup %s is running, so its keys are closed: see `shardctl backup status`", u.BackupId))
+			running = append(running, fmt.Sprintf("the %s is running, so its keys are closed: see `shardctl backup status`", describe(u.ReplayState)))
 		} else {
-			stopped = append(stopped, fmt.Sprintf("the restore of backup %s has stopped, so its keys stay closed: %s", u.BackupId, remedy(u.ReplayState)))
+			stopped = append(stopped, fmt.Sprintf("the %s has stopped, so its keys stay closed: %s", describe(u.ReplayState), remedy(u.ReplayState)))
 		}
 	}
 	if len(stopped) > 0 {

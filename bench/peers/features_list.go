@@ -99,7 +99,7 @@ type (
 	importer interface {
 		archiver
 		prefixDeleter
-		importFile(ctx context.Context, name string) error
+		importFile(ctx context.Context, name string, flags ...string) error
 	}
 )
 
@@ -219,7 +219,8 @@ func features() []feature {
 		{name: "export", table: bulkTable, load: repeating(export), baseline: "etcdctl get"},
 		{name: "backup", table: bulkTable, load: repeating(backup), baseline: "etcdctl snapshot save"},
 		{name: "restore", table: bulkTable, load: using(restores[archiver]), baseline: "etcdutl snapshot restore, for three members"},
-		{name: "import", table: bulkTable, load: using(imports), baseline: "shardctl backup restore", instead: new(using(restores[importer]))},
+		{name: "import", table: bulkTable, load: imports(), baseline: "shardctl backup restore", instead: new(using(restores[importer]))},
+		{name: "import/bulk", table: bulkTable, load: imports("--bulk"), baseline: "shardctl import", instead: new(imports())},
 		{name: "feed", table: archivedTable, load: using(replays), baseline: "etcd's watch from an old revision"},
 	}
 }
@@ -461,12 +462,14 @@ func restores[API archiver](ctx context.Context, api API, s *rowSide) (operation
 }
 
 // imports fill an empty range, as a restore does.
-func imports(ctx context.Context, api importer, s *rowSide) (operation, error) {
-	prefix, name := s.table.prefix(), newName()
-	return func(int) error {
-		if err := api.deletePrefix(ctx, prefix); err != nil {
-			return err
-		}
-		return api.importFile(ctx, name)
-	}, api.export(ctx, prefix, name)
+func imports(flags ...string) load {
+	return using(func(ctx context.Context, api importer, s *rowSide) (operation, error) {
+		prefix, name := s.table.prefix(), newName()
+		return func(int) error {
+			if err := api.deletePrefix(ctx, prefix); err != nil {
+				return err
+			}
+			return api.importFile(ctx, name, flags...)
+		}, api.export(ctx, prefix, name)
+	})
 }

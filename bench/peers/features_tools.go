@@ -98,8 +98,8 @@ func (t shardctl) export(ctx context.Context, prefix, name string) error {
 	return withoutOutput(t.run(ctx, nil, "export", filepath.Join(t.store.dir, name), prefix, "--prefix"))
 }
 
-func (t shardctl) importFile(ctx context.Context, name string) error {
-	return withoutOutput(t.run(ctx, nil, "import", filepath.Join(t.store.dir, name)))
+func (t shardctl) importFile(ctx context.Context, name string, flags ...string) error {
+	return withoutOutput(t.run(ctx, nil, append([]string{"import", filepath.Join(t.store.dir, name)}, flags...)...))
 }
 
 func (t shardctl) backup(ctx context.Context, prefix, name string) error {

@@ -129,7 +129,7 @@ func (c *Client) Promote(ctx context.Context, force bool) (*sharddv1.ReplayState
 	return resp.GetStandby(), err
 }
 
-// AbandonRestore gives up an unfinished restore, whose id BackupStatus shows. It deletes the rows that were restored, unless they are
+// AbandonRestore gives up an unfinished restore or bulk import, whose id BackupStatus shows. It deletes its rows, unless they are
 // complete, and opens the target to clients. It fails with ErrNotFound if there is no such restore.
 func (c *Client) AbandonRestore(ctx context.Context, id string) (*sharddv1.ReplayState, error) {
 	resp, err := call(ctx, c, "abandon restore", storage, func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.AbandonRestoreResponse, error) {
@@ -190,22 +190,24 @@ func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, prog
 		if last.GetPhase() == "done" {
 			return last, nil
 		}
-		if ctx.Err() != nil || time.Since(heard) > restoreRetryTimeout || !mayPass(err) {
+		if !resumes(ctx, heard, err) {
 			return last, err
 		}
-		ctxutil.Sleep(ctx, 200*time.Millisecond)
 	}
+}
+
+// resumes reports, after a pause, whether a restore or a bulk import is called again. heard is the time of its last progress.
+func resumes(ctx context.Context, heard time.Time, err error) bool {
+	if ctx.Err() != nil || time.Since(heard) > restoreRetryTimeout || !mayPass(err) {
+		return false
+	}
+	ctxutil.Sleep(ctx, 200*time.Millisecond)
+	return true
 }
 
 // restoreOnce follows one call to its end. It always returns an error: only a report says that the restore is done.
 func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, report func(*sharddv1.RestoreResponse)) error {
-	find, cancel := context.WithTimeout(ctx, quick.limit)
-	defer cancel()
-	at, err := c.answering(find)
-	if err != nil {
-		return err
-	}
-	cc, err := c.conns.get(at.endpoints[0])
+	at, service, err := c.coordinator(ctx)
 	if err != nil {
 		return err
 	}
@@ -213,7 +215,7 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 	defer end()
 	silence := time.AfterFunc(restoreRetryTimeout, end) // the manifest is read first
 	defer silence.Stop()
-	in, err := sharddv1.NewRestoreServiceClient(cc).Restore(call, req)
+	in, err := service.Restore(call, req)
 	for err == nil {
 		var p *sharddv1.RestoreResponse
 		p, err = in.Recv()
@@ -224,9 +226,23 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 		}
 	}
 	if err == io.EOF || call.Err() != nil && ctx.Err() == nil {
-		err = status.Error(codes.Unavailable, "the node reports no progress")
+		err = errNoProgress
 	}
 	return restoreError(req, at.endpoints, status.Convert(err))
+}
+
+var errNoProgress = status.Error(codes.Unavailable, "the node reports no progress")
+
+// coordinator chooses the endpoint for a restore or a bulk import.
+func (c *Client) coordinator(ctx context.Context) (*Client, sharddv1.RestoreServiceClient, error) {
+	ctx, cancel := context.WithTimeout(ctx, quick.limit)
+	defer cancel()
+	at, err := c.answering(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	cc, err := c.conns.get(at.endpoints[0])
+	return at, sharddv1.NewRestoreServiceClient(cc), err
 }
 
 // restoreError adds the remedy to the status with which a restore has ended.

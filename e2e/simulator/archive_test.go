@@ -328,22 +328,28 @@ func (in *incident) restorePoint() bool {
 	}) || expired {
 		return false
 	}
-	want, copied := workload.Rows{}, in.storm.registers.DBs[0].Prefix([]byte(prefix))
+	want := workload.Rows{}
 	for key, value := range p.rows {
 		if strings.HasPrefix(key, transferPrefix) {
 			want[prefix+key] = value
 		}
 	}
-	in.eventually("the restored rows are read", func(ctx context.Context) error {
-		rows, err := readRows(ctx, copied)
+	in.checkAndDelete("the restore of "+req.At, prefix, want)
+	return true
+}
+
+// checkAndDelete demands that a prefix has exactly some rows, and then deletes them.
+func (in *incident) checkAndDelete(what, prefix string, want workload.Rows) {
+	loaded := in.storm.registers.DBs[0].Prefix([]byte(prefix))
+	in.eventually("the rows of "+what+" are read", func(ctx context.Context) error {
+		rows, err := readRows(ctx, loaded)
 		if diff := rows.Compare(want); err == nil && diff != nil {
-			in.timeline.Errorf("the restore of %s: %v", req.At, diff)
+			in.timeline.Errorf("%s: %v", what, diff)
 		}
 		return err
 	})
-	in.eventually("the restored rows are deleted", func(ctx context.Context) error { return copied.DeleteAll(ctx) })
-	in.timeline.Logf("the restore of %s has the right rows", req.At)
-	return true
+	in.eventually("the rows of "+what+" are deleted", func(ctx context.Context) error { return loaded.DeleteAll(ctx) })
+	in.timeline.Logf("%s has the right rows", what)
 }
 
 // finishArchive ends the schedule, verifies what it has written, and restores a random point into a new cluster.

@@ -49,7 +49,7 @@
 // The simulator applies each published round to a map. Restores of random points must equal the map, and so must a standby that
 // goes through a storm of its own. Clocks are wrong on purpose, so a point must have the writes that were acknowledged before the
 // previous point was published, whatever its time says. An image of the rows fails the simulation, unless a tiny
-// archive-disk-limit, a restore or a disk fault explains it.
+// archive-disk-limit, a restore, a bulk import or a disk fault explains it.
 //
 // In a drill, a source, a standby and a restore target have correct clocks, and meet all mishaps in random order. An offered point
 // must restore exactly the rows of its time, or be withdrawn within two minutes. A standby must follow, or report that it does not.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -153,11 +154,14 @@ type restoredCopy struct {
 }
 
 // backUpAndRestore backs the transfers up and restores them beside the original, while the storm goes on. A backup or a
-// restore that has begun must succeed in the end.
+// restore that has begun must succeed in the end. So must the bulk import that runs meanwhile.
 func (in *incident) backUpAndRestore() bool {
 	if !in.storm.once("a backup") {
 		return false
 	}
+	var importing sync.WaitGroup
+	defer importing.Wait()
+	importing.Go(in.importInBulk)
 	restored := &restoredCopy{prefix: fmt.Sprintf("x-copy/%d/", in.storm.round), before: in.storm.transfers.Counts()}
 	spec := &pb.BackupSpec{Url: ".", Incremental: !in.dice.oneIn(3), Rate: pick[uint64](in.dice, 0, 64<<10)}
 	var job *pb.BackupJob

@@ -52,6 +52,7 @@ const (
 	// Nodes serve counts and estimates.
 	// The meta shard keeps the heat map.
 	// Shards apply group commits whose members have request ids or locks, and steps that store a stamped key.
+	// Replicas stage the rows of a bulk import.
 	V9 Version = 9
 
 	// Oldest and Latest are the range that this binary supports in a running cluster. Oldest is the latest version of the previous

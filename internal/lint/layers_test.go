@@ -24,6 +24,7 @@ var layers = map[string]int{
 	"backup":       0,
 
 	"backup/errcode": 1,
+	"backup/rowsort": 1,
 	"engine/...":     1,
 	"transport":      1,
 	"placement/plan": 1,

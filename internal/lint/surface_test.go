@@ -11,7 +11,7 @@ var importable = []string{
 	"api/shardd/v1", "client", "client/admin", "client/clienttest", "client/lock", "embed", "node", // of node, only Config
 
 	// Another top-level folder uses each of these.
-	"backup", "backup/backups", "backup/errcode", "backup/restore",
+	"backup", "backup/backups", "backup/errcode", "backup/restore", "backup/rowsort",
 	"engine",
 	"keyspace", "keyspace/budget", "keyspace/catalog", "keyspace/manage", "keyspace/rows", "keyspace/spool", "keyspace/users",
 	"placement", "placement/fitness", "placement/jobs", "placement/plan", "placement/recoveryplan", "placement/rules", "placement/stores",

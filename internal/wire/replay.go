@@ -36,7 +36,7 @@ const (
 )
 
 // RestoringText is the error of a client that uses keys between BeginRestore and EndRestore.
-const RestoringText = "a restore of these keys is not finished, so they cannot be read or written yet: see `shardctl backup status`"
+const RestoringText = "a bulk import or restore of these keys is not finished, so they cannot be read or written yet: see `shardctl backup status`"
 
 // StepKey is the key of the meta shard's row that says whether a standby is between two restore points (router/standby.go). If it is, the
 // value is the followed keys as PackedSpans. Otherwise the value is empty, or the row is absent.

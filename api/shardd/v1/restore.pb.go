@@ -552,6 +552,265 @@ func (x *RestoreResponse) GetPlan() []string {
 	return nil
 }
 
+type BulkImportRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only in the first message.
+	Plan *BulkPlan `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
+	// The next rows of the wanted range, in key order, as the blocks of a backup's file. A message without blocks ends the range.
+	Blocks        []byte `protobuf:"bytes,2,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BulkImportRequest) Reset() {
+	*x = BulkImportRequest{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BulkImportRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BulkImportRequest) ProtoMessage() {}
+
+func (x *BulkImportRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BulkImportRequest.ProtoReflect.Descriptor instead.
+func (*BulkImportRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *BulkImportRequest) GetPlan() *BulkPlan {
+	if x != nil {
+		return x.Plan
+	}
+	return nil
+}
+
+func (x *BulkImportRequest) GetBlocks() []byte {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+// BulkPlan describes all rows of a bulk import. The keys of keyspaces are left out of its range.
+type BulkPlan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The user keys of the target. An empty end is the end of all keys.
+	StartKey []byte `protobuf:"bytes,1,opt,name=start_key,json=startKey,proto3" json:"start_key,omitempty"`
+	EndKey   []byte `protobuf:"bytes,2,opt,name=end_key,json=endKey,proto3" json:"end_key,omitempty"`
+	// In key order. Shards begin only where a part does.
+	Parts []*BulkPart `protobuf:"bytes,3,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Of all rows.
+	Checksum      []byte `protobuf:"bytes,4,opt,name=checksum,proto3" json:"checksum,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BulkPlan) Reset() {
+	*x = BulkPlan{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BulkPlan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BulkPlan) ProtoMessage() {}
+
+func (x *BulkPlan) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BulkPlan.ProtoReflect.Descriptor instead.
+func (*BulkPlan) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BulkPlan) GetStartKey() []byte {
+	if x != nil {
+		return x.StartKey
+	}
+	return nil
+}
+
+func (x *BulkPlan) GetEndKey() []byte {
+	if x != nil {
+		return x.EndKey
+	}
+	return nil
+}
+
+func (x *BulkPlan) GetParts() []*BulkPart {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *BulkPlan) GetChecksum() []byte {
+	if x != nil {
+		return x.Checksum
+	}
+	return nil
+}
+
+type BulkPart struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The part ends where the next one begins. The first one begins with the target.
+	StartKey []byte `protobuf:"bytes,1,opt,name=start_key,json=startKey,proto3" json:"start_key,omitempty"`
+	Rows     uint64 `protobuf:"varint,2,opt,name=rows,proto3" json:"rows,omitempty"`
+	// Of keys and values.
+	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// An estimate of the size after compression.
+	StoredBytes   uint64 `protobuf:"varint,4,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BulkPart) Reset() {
+	*x = BulkPart{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BulkPart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BulkPart) ProtoMessage() {}
+
+func (x *BulkPart) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BulkPart.ProtoReflect.Descriptor instead.
+func (*BulkPart) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *BulkPart) GetStartKey() []byte {
+	if x != nil {
+		return x.StartKey
+	}
+	return nil
+}
+
+func (x *BulkPart) GetRows() uint64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *BulkPart) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *BulkPart) GetStoredBytes() uint64 {
+	if x != nil {
+		return x.StoredBytes
+	}
+	return 0
+}
+
+type BulkImportResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Without it, the node asks for the rows of the range below. It asks for one range at a time, and may ask for one again.
+	Progress *RestoreResponse `protobuf:"bytes,1,opt,name=progress,proto3" json:"progress,omitempty"`
+	// User keys. An empty end is the end of all keys.
+	StartKey      []byte `protobuf:"bytes,2,opt,name=start_key,json=startKey,proto3" json:"start_key,omitempty"`
+	EndKey        []byte `protobuf:"bytes,3,opt,name=end_key,json=endKey,proto3" json:"end_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BulkImportResponse) Reset() {
+	*x = BulkImportResponse{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BulkImportResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BulkImportResponse) ProtoMessage() {}
+
+func (x *BulkImportResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BulkImportResponse.ProtoReflect.Descriptor instead.
+func (*BulkImportResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *BulkImportResponse) GetProgress() *RestoreResponse {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+func (x *BulkImportResponse) GetStartKey() []byte {
+	if x != nil {
+		return x.StartKey
+	}
+	return nil
+}
+
+func (x *BulkImportResponse) GetEndKey() []byte {
+	if x != nil {
+		return x.EndKey
+	}
+	return nil
+}
+
 // ReplayState is how far a restore or a replay of an archive has come. The meta shard has one for a standby, one for the target of
 // each unfinished restore, and one for each replay to a point.
 type ReplayState struct {
@@ -588,6 +847,8 @@ type ReplayState struct {
 	// Of an unfinished restore: its id for AbandonRestore, and its restore point as in RestoreResponse.
 	RestoreId string `protobuf:"bytes,30,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
 	At        string `protobuf:"bytes,31,opt,name=at,proto3" json:"at,omitempty"`
+	// The unfinished restore is a bulk import, which has no backup.
+	BulkImport bool `protobuf:"varint,32,opt,name=bulk_import,json=bulkImport,proto3" json:"bulk_import,omitempty"`
 	// The rest is for the nodes, and may change with any release.
 	Token string `protobuf:"bytes,17,opt,name=token,proto3" json:"token,omitempty"`
 	// Identifies the coordinator that may change the record.
@@ -609,7 +870,7 @@ type ReplayState struct {
 
 func (x *ReplayState) Reset() {
 	*x = ReplayState{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -621,7 +882,7 @@ func (x *ReplayState) String() string {
 func (*ReplayState) ProtoMessage() {}
 
 func (x *ReplayState) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[2]
+	mi := &file_shardd_v1_restore_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -634,7 +895,7 @@ func (x *ReplayState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayState.ProtoReflect.Descriptor instead.
 func (*ReplayState) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{2}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReplayState) GetPhase() StandbyPhase {
@@ -791,6 +1052,13 @@ func (x *ReplayState) GetAt() string {
 	return ""
 }
 
+func (x *ReplayState) GetBulkImport() bool {
+	if x != nil {
+		return x.BulkImport
+	}
+	return false
+}
+
 func (x *ReplayState) GetToken() string {
 	if x != nil {
 		return x.Token
@@ -864,7 +1132,7 @@ type AbandonRestoreRequest struct {
 
 func (x *AbandonRestoreRequest) Reset() {
 	*x = AbandonRestoreRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -876,7 +1144,7 @@ func (x *AbandonRestoreRequest) String() string {
 func (*AbandonRestoreRequest) ProtoMessage() {}
 
 func (x *AbandonRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[3]
+	mi := &file_shardd_v1_restore_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -889,7 +1157,7 @@ func (x *AbandonRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbandonRestoreRequest.ProtoReflect.Descriptor instead.
 func (*AbandonRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{3}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *AbandonRestoreRequest) GetRestoreId() string {
@@ -909,7 +1177,7 @@ type AbandonRestoreResponse struct {
 
 func (x *AbandonRestoreResponse) Reset() {
 	*x = AbandonRestoreResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -921,7 +1189,7 @@ func (x *AbandonRestoreResponse) String() string {
 func (*AbandonRestoreResponse) ProtoMessage() {}
 
 func (x *AbandonRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[4]
+	mi := &file_shardd_v1_restore_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -934,7 +1202,7 @@ func (x *AbandonRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbandonRestoreResponse.ProtoReflect.Descriptor instead.
 func (*AbandonRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{4}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AbandonRestoreResponse) GetRestore() *ReplayState {
@@ -954,7 +1222,7 @@ type PromoteRequest struct {
 
 func (x *PromoteRequest) Reset() {
 	*x = PromoteRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -966,7 +1234,7 @@ func (x *PromoteRequest) String() string {
 func (*PromoteRequest) ProtoMessage() {}
 
 func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[5]
+	mi := &file_shardd_v1_restore_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -979,7 +1247,7 @@ func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
 func (*PromoteRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{5}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PromoteRequest) GetForce() bool {
@@ -998,7 +1266,7 @@ type PromoteResponse struct {
 
 func (x *PromoteResponse) Reset() {
 	*x = PromoteResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1010,7 +1278,7 @@ func (x *PromoteResponse) String() string {
 func (*PromoteResponse) ProtoMessage() {}
 
 func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[6]
+	mi := &file_shardd_v1_restore_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1023,7 +1291,7 @@ func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
 func (*PromoteResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{6}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PromoteResponse) GetStandby() *ReplayState {
@@ -1046,7 +1314,7 @@ type BackupConfiguration struct {
 
 func (x *BackupConfiguration) Reset() {
 	*x = BackupConfiguration{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1326,7 @@ func (x *BackupConfiguration) String() string {
 func (*BackupConfiguration) ProtoMessage() {}
 
 func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[7]
+	mi := &file_shardd_v1_restore_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1339,7 @@ func (x *BackupConfiguration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupConfiguration.ProtoReflect.Descriptor instead.
 func (*BackupConfiguration) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{7}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *BackupConfiguration) GetAccessYaml() string {
@@ -1107,14 +1375,16 @@ type StageRowsRequest struct {
 	ToPrefix       []byte `protobuf:"bytes,6,opt,name=to_prefix,json=toPrefix,proto3" json:"to_prefix,omitempty"`
 	BytesPerSecond uint64 `protobuf:"varint,7,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// The id of the key that encrypts the backup, if any.
-	KeyId         string `protobuf:"bytes,8,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	KeyId string `protobuf:"bytes,8,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	// If set, the rows come from ReadUpload at this node, and the files only tell their size.
+	UploadNode    uint64 `protobuf:"varint,9,opt,name=upload_node,json=uploadNode,proto3" json:"upload_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StageRowsRequest) Reset() {
 	*x = StageRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1396,7 @@ func (x *StageRowsRequest) String() string {
 func (*StageRowsRequest) ProtoMessage() {}
 
 func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[8]
+	mi := &file_shardd_v1_restore_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1409,7 @@ func (x *StageRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsRequest.ProtoReflect.Descriptor instead.
 func (*StageRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{8}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StageRowsRequest) GetShardId() uint64 {
@@ -1198,6 +1468,13 @@ func (x *StageRowsRequest) GetKeyId() string {
 	return ""
 }
 
+func (x *StageRowsRequest) GetUploadNode() uint64 {
+	if x != nil {
+		return x.UploadNode
+	}
+	return 0
+}
+
 type StageRowsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Rows  uint64                 `protobuf:"varint,1,opt,name=rows,proto3" json:"rows,omitempty"`
@@ -1210,7 +1487,7 @@ type StageRowsResponse struct {
 
 func (x *StageRowsResponse) Reset() {
 	*x = StageRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[9]
+	mi := &file_shardd_v1_restore_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1499,7 @@ func (x *StageRowsResponse) String() string {
 func (*StageRowsResponse) ProtoMessage() {}
 
 func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[9]
+	mi := &file_shardd_v1_restore_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1512,7 @@ func (x *StageRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRowsResponse.ProtoReflect.Descriptor instead.
 func (*StageRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{9}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StageRowsResponse) GetRows() uint64 {
@@ -1272,7 +1549,7 @@ type IngestRowsRequest struct {
 
 func (x *IngestRowsRequest) Reset() {
 	*x = IngestRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[10]
+	mi := &file_shardd_v1_restore_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1561,7 @@ func (x *IngestRowsRequest) String() string {
 func (*IngestRowsRequest) ProtoMessage() {}
 
 func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[10]
+	mi := &file_shardd_v1_restore_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1574,7 @@ func (x *IngestRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsRequest.ProtoReflect.Descriptor instead.
 func (*IngestRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{10}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *IngestRowsRequest) GetShardId() uint64 {
@@ -1329,7 +1606,7 @@ type IngestRowsResponse struct {
 
 func (x *IngestRowsResponse) Reset() {
 	*x = IngestRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[11]
+	mi := &file_shardd_v1_restore_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1341,7 +1618,7 @@ func (x *IngestRowsResponse) String() string {
 func (*IngestRowsResponse) ProtoMessage() {}
 
 func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[11]
+	mi := &file_shardd_v1_restore_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1354,7 +1631,7 @@ func (x *IngestRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestRowsResponse.ProtoReflect.Descriptor instead.
 func (*IngestRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{11}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{15}
 }
 
 type CopyRowsRequest struct {
@@ -1368,7 +1645,7 @@ type CopyRowsRequest struct {
 
 func (x *CopyRowsRequest) Reset() {
 	*x = CopyRowsRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[12]
+	mi := &file_shardd_v1_restore_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1380,7 +1657,7 @@ func (x *CopyRowsRequest) String() string {
 func (*CopyRowsRequest) ProtoMessage() {}
 
 func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[12]
+	mi := &file_shardd_v1_restore_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1393,7 +1670,7 @@ func (x *CopyRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsRequest.ProtoReflect.Descriptor instead.
 func (*CopyRowsRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{12}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CopyRowsRequest) GetShardId() uint64 {
@@ -1426,7 +1703,7 @@ type CopyRowsResponse struct {
 
 func (x *CopyRowsResponse) Reset() {
 	*x = CopyRowsResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[13]
+	mi := &file_shardd_v1_restore_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1438,7 +1715,7 @@ func (x *CopyRowsResponse) String() string {
 func (*CopyRowsResponse) ProtoMessage() {}
 
 func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[13]
+	mi := &file_shardd_v1_restore_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1451,7 +1728,7 @@ func (x *CopyRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRowsResponse.ProtoReflect.Descriptor instead.
 func (*CopyRowsResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{13}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CopyRowsResponse) GetRows() []*StagedRow {
@@ -1473,7 +1750,7 @@ type StagedRow struct {
 
 func (x *StagedRow) Reset() {
 	*x = StagedRow{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[14]
+	mi := &file_shardd_v1_restore_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1485,7 +1762,7 @@ func (x *StagedRow) String() string {
 func (*StagedRow) ProtoMessage() {}
 
 func (x *StagedRow) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[14]
+	mi := &file_shardd_v1_restore_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1498,7 +1775,7 @@ func (x *StagedRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagedRow.ProtoReflect.Descriptor instead.
 func (*StagedRow) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{14}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *StagedRow) GetKey() []byte {
@@ -1538,7 +1815,7 @@ type ReplayChangesRequest struct {
 
 func (x *ReplayChangesRequest) Reset() {
 	*x = ReplayChangesRequest{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[15]
+	mi := &file_shardd_v1_restore_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1550,7 +1827,7 @@ func (x *ReplayChangesRequest) String() string {
 func (*ReplayChangesRequest) ProtoMessage() {}
 
 func (x *ReplayChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[15]
+	mi := &file_shardd_v1_restore_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1563,7 +1840,7 @@ func (x *ReplayChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayChangesRequest.ProtoReflect.Descriptor instead.
 func (*ReplayChangesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{15}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ReplayChangesRequest) GetUrl() string {
@@ -1619,7 +1896,7 @@ type ReplayChangesResponse struct {
 
 func (x *ReplayChangesResponse) Reset() {
 	*x = ReplayChangesResponse{}
-	mi := &file_shardd_v1_restore_proto_msgTypes[16]
+	mi := &file_shardd_v1_restore_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1908,7 @@ func (x *ReplayChangesResponse) String() string {
 func (*ReplayChangesResponse) ProtoMessage() {}
 
 func (x *ReplayChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_restore_proto_msgTypes[16]
+	mi := &file_shardd_v1_restore_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1921,7 @@ func (x *ReplayChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplayChangesResponse.ProtoReflect.Descriptor instead.
 func (*ReplayChangesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{16}
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReplayChangesResponse) GetChanges() uint64 {
@@ -1659,6 +1936,184 @@ func (x *ReplayChangesResponse) GetHigherEpoch() uint64 {
 		return x.HigherEpoch
 	}
 	return 0
+}
+
+type ReadUploadRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of the command, and the node that stages its rows.
+	Id            uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	NodeId        uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadUploadRequest) Reset() {
+	*x = ReadUploadRequest{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadUploadRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadUploadRequest) ProtoMessage() {}
+
+func (x *ReadUploadRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadUploadRequest.ProtoReflect.Descriptor instead.
+func (*ReadUploadRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ReadUploadRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ReadUploadRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+type ReadUploadResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in BulkImportRequest.
+	Blocks        []byte `protobuf:"bytes,1,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadUploadResponse) Reset() {
+	*x = ReadUploadResponse{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadUploadResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadUploadResponse) ProtoMessage() {}
+
+func (x *ReadUploadResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadUploadResponse.ProtoReflect.Descriptor instead.
+func (*ReadUploadResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *ReadUploadResponse) GetBlocks() []byte {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+type CheckRoomRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bytes         uint64                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckRoomRequest) Reset() {
+	*x = CheckRoomRequest{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckRoomRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckRoomRequest) ProtoMessage() {}
+
+func (x *CheckRoomRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckRoomRequest.ProtoReflect.Descriptor instead.
+func (*CheckRoomRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *CheckRoomRequest) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+type CheckRoomResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckRoomResponse) Reset() {
+	*x = CheckRoomResponse{}
+	mi := &file_shardd_v1_restore_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckRoomResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckRoomResponse) ProtoMessage() {}
+
+func (x *CheckRoomResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_restore_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckRoomResponse.ProtoReflect.Descriptor instead.
+func (*CheckRoomResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_restore_proto_rawDescGZIP(), []int{24}
 }
 
 var File_shardd_v1_restore_proto protoreflect.FileDescriptor
@@ -1711,7 +2166,24 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x06rounds\x18\x15 \x01(\x04R\x06rounds\x12!\n" +
 	"\ftotal_rounds\x18\x16 \x01(\x04R\vtotalRounds\x12\x18\n" +
 	"\achanges\x18\x17 \x01(\x04R\achanges\x12\x12\n" +
-	"\x04plan\x18\x18 \x03(\tR\x04plan\"\xea\x06\n" +
+	"\x04plan\x18\x18 \x03(\tR\x04plan\"T\n" +
+	"\x11BulkImportRequest\x12'\n" +
+	"\x04plan\x18\x01 \x01(\v2\x13.shardd.v1.BulkPlanR\x04plan\x12\x16\n" +
+	"\x06blocks\x18\x02 \x01(\fR\x06blocks\"\x87\x01\n" +
+	"\bBulkPlan\x12\x1b\n" +
+	"\tstart_key\x18\x01 \x01(\fR\bstartKey\x12\x17\n" +
+	"\aend_key\x18\x02 \x01(\fR\x06endKey\x12)\n" +
+	"\x05parts\x18\x03 \x03(\v2\x13.shardd.v1.BulkPartR\x05parts\x12\x1a\n" +
+	"\bchecksum\x18\x04 \x01(\fR\bchecksum\"t\n" +
+	"\bBulkPart\x12\x1b\n" +
+	"\tstart_key\x18\x01 \x01(\fR\bstartKey\x12\x12\n" +
+	"\x04rows\x18\x02 \x01(\x04R\x04rows\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12!\n" +
+	"\fstored_bytes\x18\x04 \x01(\x04R\vstoredBytes\"\x82\x01\n" +
+	"\x12BulkImportResponse\x126\n" +
+	"\bprogress\x18\x01 \x01(\v2\x1a.shardd.v1.RestoreResponseR\bprogress\x12\x1b\n" +
+	"\tstart_key\x18\x02 \x01(\fR\bstartKey\x12\x17\n" +
+	"\aend_key\x18\x03 \x01(\fR\x06endKey\"\x8b\a\n" +
 	"\vReplayState\x12-\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x17.shardd.v1.StandbyPhaseR\x05phase\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
@@ -1737,7 +2209,9 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x05stage\x18\x1d \x01(\x0e2\x17.shardd.v1.RestoreStageR\x05stage\x12\x1d\n" +
 	"\n" +
 	"restore_id\x18\x1e \x01(\tR\trestoreId\x12\x0e\n" +
-	"\x02at\x18\x1f \x01(\tR\x02at\x12\x14\n" +
+	"\x02at\x18\x1f \x01(\tR\x02at\x12\x1f\n" +
+	"\vbulk_import\x18  \x01(\bR\n" +
+	"bulkImport\x12\x14\n" +
 	"\x05token\x18\x11 \x01(\tR\x05token\x12\x14\n" +
 	"\x05owner\x18\x12 \x01(\x04R\x05owner\x12\x14\n" +
 	"\x05epoch\x18\x13 \x01(\x04R\x05epoch\x12\x14\n" +
@@ -1761,7 +2235,7 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"accessYaml\x12\x1d\n" +
 	"\n" +
 	"rules_yaml\x18\x02 \x01(\tR\trulesYaml\x120\n" +
-	"\x06limits\x18\x03 \x01(\v2\x18.shardd.v1.BalanceLimitsR\x06limits\"\xe5\x01\n" +
+	"\x06limits\x18\x03 \x01(\v2\x18.shardd.v1.BalanceLimitsR\x06limits\"\x86\x02\n" +
 	"\x10StageRowsRequest\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\x12\x10\n" +
@@ -1770,7 +2244,9 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x06prefix\x18\x05 \x01(\fR\x06prefix\x12\x1b\n" +
 	"\tto_prefix\x18\x06 \x01(\fR\btoPrefix\x12(\n" +
 	"\x10bytes_per_second\x18\a \x01(\x04R\x0ebytesPerSecond\x12\x15\n" +
-	"\x06key_id\x18\b \x01(\tR\x05keyId\"S\n" +
+	"\x06key_id\x18\b \x01(\tR\x05keyId\x12\x1f\n" +
+	"\vupload_node\x18\t \x01(\x04R\n" +
+	"uploadNode\"S\n" +
 	"\x11StageRowsResponse\x12\x12\n" +
 	"\x04rows\x18\x01 \x01(\x04R\x04rows\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x14\n" +
@@ -1800,7 +2276,15 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\"T\n" +
 	"\x15ReplayChangesResponse\x12\x18\n" +
 	"\achanges\x18\x01 \x01(\x04R\achanges\x12!\n" +
-	"\fhigher_epoch\x18\x02 \x01(\x04R\vhigherEpoch*\x9e\x01\n" +
+	"\fhigher_epoch\x18\x02 \x01(\x04R\vhigherEpoch\"<\n" +
+	"\x11ReadUploadRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\",\n" +
+	"\x12ReadUploadResponse\x12\x16\n" +
+	"\x06blocks\x18\x01 \x01(\fR\x06blocks\"(\n" +
+	"\x10CheckRoomRequest\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\x13\n" +
+	"\x11CheckRoomResponse*\x9e\x01\n" +
 	"\fStandbyPhase\x12\x1d\n" +
 	"\x19STANDBY_PHASE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15STANDBY_PHASE_SEEDING\x10\x01\x12\x1b\n" +
@@ -1812,17 +2296,22 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x13RESTORE_STAGE_EMPTY\x10\x01\x12\x19\n" +
 	"\x15RESTORE_STAGE_FILLING\x10\x02\x12\x1a\n" +
 	"\x16RESTORE_STAGE_COMPLETE\x10\x03\x12\x1c\n" +
-	"\x18RESTORE_STAGE_DISCARDING\x10\x042\xed\x01\n" +
+	"\x18RESTORE_STAGE_DISCARDING\x10\x042\xbc\x02\n" +
 	"\x0eRestoreService\x12B\n" +
-	"\aRestore\x12\x19.shardd.v1.RestoreRequest\x1a\x1a.shardd.v1.RestoreResponse0\x01\x12U\n" +
+	"\aRestore\x12\x19.shardd.v1.RestoreRequest\x1a\x1a.shardd.v1.RestoreResponse0\x01\x12M\n" +
+	"\n" +
+	"BulkImport\x12\x1c.shardd.v1.BulkImportRequest\x1a\x1d.shardd.v1.BulkImportResponse(\x010\x01\x12U\n" +
 	"\x0eAbandonRestore\x12 .shardd.v1.AbandonRestoreRequest\x1a!.shardd.v1.AbandonRestoreResponse\x12@\n" +
-	"\aPromote\x12\x19.shardd.v1.PromoteRequest\x1a\x1a.shardd.v1.PromoteResponse2\xc2\x02\n" +
+	"\aPromote\x12\x19.shardd.v1.PromoteRequest\x1a\x1a.shardd.v1.PromoteResponse2\xd7\x03\n" +
 	"\x12RestorePeerService\x12F\n" +
 	"\tStageRows\x12\x1b.shardd.v1.StageRowsRequest\x1a\x1c.shardd.v1.StageRowsResponse\x12I\n" +
 	"\n" +
 	"IngestRows\x12\x1c.shardd.v1.IngestRowsRequest\x1a\x1d.shardd.v1.IngestRowsResponse\x12E\n" +
 	"\bCopyRows\x12\x1a.shardd.v1.CopyRowsRequest\x1a\x1b.shardd.v1.CopyRowsResponse0\x01\x12R\n" +
-	"\rReplayChanges\x12\x1f.shardd.v1.ReplayChangesRequest\x1a .shardd.v1.ReplayChangesResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
+	"\rReplayChanges\x12\x1f.shardd.v1.ReplayChangesRequest\x1a .shardd.v1.ReplayChangesResponse\x12K\n" +
+	"\n" +
+	"ReadUpload\x12\x1c.shardd.v1.ReadUploadRequest\x1a\x1d.shardd.v1.ReadUploadResponse0\x01\x12F\n" +
+	"\tCheckRoom\x12\x1b.shardd.v1.CheckRoomRequest\x1a\x1c.shardd.v1.CheckRoomResponseB1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
 var (
 	file_shardd_v1_restore_proto_rawDescOnce sync.Once
@@ -1837,60 +2326,77 @@ func file_shardd_v1_restore_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_shardd_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_shardd_v1_restore_proto_goTypes = []any{
 	(StandbyPhase)(0),              // 0: shardd.v1.StandbyPhase
 	(RestoreStage)(0),              // 1: shardd.v1.RestoreStage
 	(*RestoreRequest)(nil),         // 2: shardd.v1.RestoreRequest
 	(*RestoreResponse)(nil),        // 3: shardd.v1.RestoreResponse
-	(*ReplayState)(nil),            // 4: shardd.v1.ReplayState
-	(*AbandonRestoreRequest)(nil),  // 5: shardd.v1.AbandonRestoreRequest
-	(*AbandonRestoreResponse)(nil), // 6: shardd.v1.AbandonRestoreResponse
-	(*PromoteRequest)(nil),         // 7: shardd.v1.PromoteRequest
-	(*PromoteResponse)(nil),        // 8: shardd.v1.PromoteResponse
-	(*BackupConfiguration)(nil),    // 9: shardd.v1.BackupConfiguration
-	(*StageRowsRequest)(nil),       // 10: shardd.v1.StageRowsRequest
-	(*StageRowsResponse)(nil),      // 11: shardd.v1.StageRowsResponse
-	(*IngestRowsRequest)(nil),      // 12: shardd.v1.IngestRowsRequest
-	(*IngestRowsResponse)(nil),     // 13: shardd.v1.IngestRowsResponse
-	(*CopyRowsRequest)(nil),        // 14: shardd.v1.CopyRowsRequest
-	(*CopyRowsResponse)(nil),       // 15: shardd.v1.CopyRowsResponse
-	(*StagedRow)(nil),              // 16: shardd.v1.StagedRow
-	(*ReplayChangesRequest)(nil),   // 17: shardd.v1.ReplayChangesRequest
-	(*ReplayChangesResponse)(nil),  // 18: shardd.v1.ReplayChangesResponse
-	(*KeyspaceInfo)(nil),           // 19: shardd.v1.KeyspaceInfo
-	(*BalanceLimits)(nil),          // 20: shardd.v1.BalanceLimits
+	(*BulkImportRequest)(nil),      // 4: shardd.v1.BulkImportRequest
+	(*BulkPlan)(nil),               // 5: shardd.v1.BulkPlan
+	(*BulkPart)(nil),               // 6: shardd.v1.BulkPart
+	(*BulkImportResponse)(nil),     // 7: shardd.v1.BulkImportResponse
+	(*ReplayState)(nil),            // 8: shardd.v1.ReplayState
+	(*AbandonRestoreRequest)(nil),  // 9: shardd.v1.AbandonRestoreRequest
+	(*AbandonRestoreResponse)(nil), // 10: shardd.v1.AbandonRestoreResponse
+	(*PromoteRequest)(nil),         // 11: shardd.v1.PromoteRequest
+	(*PromoteResponse)(nil),        // 12: shardd.v1.PromoteResponse
+	(*BackupConfiguration)(nil),    // 13: shardd.v1.BackupConfiguration
+	(*StageRowsRequest)(nil),       // 14: shardd.v1.StageRowsRequest
+	(*StageRowsResponse)(nil),      // 15: shardd.v1.StageRowsResponse
+	(*IngestRowsRequest)(nil),      // 16: shardd.v1.IngestRowsRequest
+	(*IngestRowsResponse)(nil),     // 17: shardd.v1.IngestRowsResponse
+	(*CopyRowsRequest)(nil),        // 18: shardd.v1.CopyRowsRequest
+	(*CopyRowsResponse)(nil),       // 19: shardd.v1.CopyRowsResponse
+	(*StagedRow)(nil),              // 20: shardd.v1.StagedRow
+	(*ReplayChangesRequest)(nil),   // 21: shardd.v1.ReplayChangesRequest
+	(*ReplayChangesResponse)(nil),  // 22: shardd.v1.ReplayChangesResponse
+	(*ReadUploadRequest)(nil),      // 23: shardd.v1.ReadUploadRequest
+	(*ReadUploadResponse)(nil),     // 24: shardd.v1.ReadUploadResponse
+	(*CheckRoomRequest)(nil),       // 25: shardd.v1.CheckRoomRequest
+	(*CheckRoomResponse)(nil),      // 26: shardd.v1.CheckRoomResponse
+	(*KeyspaceInfo)(nil),           // 27: shardd.v1.KeyspaceInfo
+	(*BalanceLimits)(nil),          // 28: shardd.v1.BalanceLimits
 }
 var file_shardd_v1_restore_proto_depIdxs = []int32{
-	19, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	19, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	9,  // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
-	0,  // 3: shardd.v1.ReplayState.phase:type_name -> shardd.v1.StandbyPhase
-	19, // 4: shardd.v1.ReplayState.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	1,  // 5: shardd.v1.ReplayState.stage:type_name -> shardd.v1.RestoreStage
-	4,  // 6: shardd.v1.AbandonRestoreResponse.restore:type_name -> shardd.v1.ReplayState
-	4,  // 7: shardd.v1.PromoteResponse.standby:type_name -> shardd.v1.ReplayState
-	20, // 8: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
-	16, // 9: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
-	2,  // 10: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
-	5,  // 11: shardd.v1.RestoreService.AbandonRestore:input_type -> shardd.v1.AbandonRestoreRequest
-	7,  // 12: shardd.v1.RestoreService.Promote:input_type -> shardd.v1.PromoteRequest
-	10, // 13: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
-	12, // 14: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
-	14, // 15: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
-	17, // 16: shardd.v1.RestorePeerService.ReplayChanges:input_type -> shardd.v1.ReplayChangesRequest
-	3,  // 17: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
-	6,  // 18: shardd.v1.RestoreService.AbandonRestore:output_type -> shardd.v1.AbandonRestoreResponse
-	8,  // 19: shardd.v1.RestoreService.Promote:output_type -> shardd.v1.PromoteResponse
-	11, // 20: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
-	13, // 21: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
-	15, // 22: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
-	18, // 23: shardd.v1.RestorePeerService.ReplayChanges:output_type -> shardd.v1.ReplayChangesResponse
-	17, // [17:24] is the sub-list for method output_type
-	10, // [10:17] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	27, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	27, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	13, // 2: shardd.v1.RestoreResponse.configuration:type_name -> shardd.v1.BackupConfiguration
+	5,  // 3: shardd.v1.BulkImportRequest.plan:type_name -> shardd.v1.BulkPlan
+	6,  // 4: shardd.v1.BulkPlan.parts:type_name -> shardd.v1.BulkPart
+	3,  // 5: shardd.v1.BulkImportResponse.progress:type_name -> shardd.v1.RestoreResponse
+	0,  // 6: shardd.v1.ReplayState.phase:type_name -> shardd.v1.StandbyPhase
+	27, // 7: shardd.v1.ReplayState.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	1,  // 8: shardd.v1.ReplayState.stage:type_name -> shardd.v1.RestoreStage
+	8,  // 9: shardd.v1.AbandonRestoreResponse.restore:type_name -> shardd.v1.ReplayState
+	8,  // 10: shardd.v1.PromoteResponse.standby:type_name -> shardd.v1.ReplayState
+	28, // 11: shardd.v1.BackupConfiguration.limits:type_name -> shardd.v1.BalanceLimits
+	20, // 12: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
+	2,  // 13: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
+	4,  // 14: shardd.v1.RestoreService.BulkImport:input_type -> shardd.v1.BulkImportRequest
+	9,  // 15: shardd.v1.RestoreService.AbandonRestore:input_type -> shardd.v1.AbandonRestoreRequest
+	11, // 16: shardd.v1.RestoreService.Promote:input_type -> shardd.v1.PromoteRequest
+	14, // 17: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
+	16, // 18: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
+	18, // 19: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
+	21, // 20: shardd.v1.RestorePeerService.ReplayChanges:input_type -> shardd.v1.ReplayChangesRequest
+	23, // 21: shardd.v1.RestorePeerService.ReadUpload:input_type -> shardd.v1.ReadUploadRequest
+	25, // 22: shardd.v1.RestorePeerService.CheckRoom:input_type -> shardd.v1.CheckRoomRequest
+	3,  // 23: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
+	7,  // 24: shardd.v1.RestoreService.BulkImport:output_type -> shardd.v1.BulkImportResponse
+	10, // 25: shardd.v1.RestoreService.AbandonRestore:output_type -> shardd.v1.AbandonRestoreResponse
+	12, // 26: shardd.v1.RestoreService.Promote:output_type -> shardd.v1.PromoteResponse
+	15, // 27: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
+	17, // 28: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
+	19, // 29: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
+	22, // 30: shardd.v1.RestorePeerService.ReplayChanges:output_type -> shardd.v1.ReplayChangesResponse
+	24, // 31: shardd.v1.RestorePeerService.ReadUpload:output_type -> shardd.v1.ReadUploadResponse
+	26, // 32: shardd.v1.RestorePeerService.CheckRoom:output_type -> shardd.v1.CheckRoomResponse
+	23, // [23:33] is the sub-list for method output_type
+	13, // [13:23] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_restore_proto_init() }
@@ -1907,7 +2413,7 @@ func file_shardd_v1_restore_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_restore_proto_rawDesc), len(file_shardd_v1_restore_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   17,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

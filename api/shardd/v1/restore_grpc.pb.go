@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	RestoreService_Restore_FullMethodName        = "/shardd.v1.RestoreService/Restore"
+	RestoreService_BulkImport_FullMethodName     = "/shardd.v1.RestoreService/BulkImport"
 	RestoreService_AbandonRestore_FullMethodName = "/shardd.v1.RestoreService/AbandonRestore"
 	RestoreService_Promote_FullMethodName        = "/shardd.v1.RestoreService/Promote"
 )
@@ -28,13 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RestoreService brings the rows of a backup into the cluster. It is for admins, and any node answers.
+// RestoreService brings the rows of a backup or a bulk import into the cluster. It is for admins, and any node answers.
 type RestoreServiceClient interface {
 	// Restore works for as long as the call lasts, and reports each second. After a call that has not reported done, the same
 	// request goes on where that one has stopped. ALREADY_EXISTS: the target is not empty. DATA_LOSS: the backup is damaged.
 	// RESOURCE_EXHAUSTED: a disk is too full. Clients can neither read nor write the target until the restore is done or abandoned.
 	Restore(ctx context.Context, in *RestoreRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RestoreResponse], error)
-	// AbandonRestore gives up an unfinished restore: it deletes the rows that were restored, and opens the target again. A restore that
+	// BulkImport is Restore for rows that the caller has sorted. It is for `shardctl import --bulk`, and may change with any release.
+	// The caller sends a plan, and then the rows of each range that the node asks for. A later call with the same checksum and range
+	// goes on where this one has stopped. A plan without parts only checks that the caller and the cluster can import.
+	BulkImport(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[BulkImportRequest, BulkImportResponse], error)
+	// AbandonRestore gives up an unfinished restore or bulk import: it deletes its rows, and opens the target again. A restore that
 	// has all its rows keeps them. It may be repeated. NOT_FOUND: there is no such restore.
 	AbandonRestore(ctx context.Context, in *AbandonRestoreRequest, opts ...grpc.CallOption) (*AbandonRestoreResponse, error)
 	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
@@ -70,6 +75,19 @@ func (c *restoreServiceClient) Restore(ctx context.Context, in *RestoreRequest, 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestoreService_RestoreClient = grpc.ServerStreamingClient[RestoreResponse]
 
+func (c *restoreServiceClient) BulkImport(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[BulkImportRequest, BulkImportResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &RestoreService_ServiceDesc.Streams[1], RestoreService_BulkImport_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[BulkImportRequest, BulkImportResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RestoreService_BulkImportClient = grpc.BidiStreamingClient[BulkImportRequest, BulkImportResponse]
+
 func (c *restoreServiceClient) AbandonRestore(ctx context.Context, in *AbandonRestoreRequest, opts ...grpc.CallOption) (*AbandonRestoreResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AbandonRestoreResponse)
@@ -94,13 +112,17 @@ func (c *restoreServiceClient) Promote(ctx context.Context, in *PromoteRequest, 
 // All implementations must embed UnimplementedRestoreServiceServer
 // for forward compatibility.
 //
-// RestoreService brings the rows of a backup into the cluster. It is for admins, and any node answers.
+// RestoreService brings the rows of a backup or a bulk import into the cluster. It is for admins, and any node answers.
 type RestoreServiceServer interface {
 	// Restore works for as long as the call lasts, and reports each second. After a call that has not reported done, the same
 	// request goes on where that one has stopped. ALREADY_EXISTS: the target is not empty. DATA_LOSS: the backup is damaged.
 	// RESOURCE_EXHAUSTED: a disk is too full. Clients can neither read nor write the target until the restore is done or abandoned.
 	Restore(*RestoreRequest, grpc.ServerStreamingServer[RestoreResponse]) error
-	// AbandonRestore gives up an unfinished restore: it deletes the rows that were restored, and opens the target again. A restore that
+	// BulkImport is Restore for rows that the caller has sorted. It is for `shardctl import --bulk`, and may change with any release.
+	// The caller sends a plan, and then the rows of each range that the node asks for. A later call with the same checksum and range
+	// goes on where this one has stopped. A plan without parts only checks that the caller and the cluster can import.
+	BulkImport(grpc.BidiStreamingServer[BulkImportRequest, BulkImportResponse]) error
+	// AbandonRestore gives up an unfinished restore or bulk import: it deletes its rows, and opens the target again. A restore that
 	// has all its rows keeps them. It may be repeated. NOT_FOUND: there is no such restore.
 	AbandonRestore(context.Context, *AbandonRestoreRequest) (*AbandonRestoreResponse, error)
 	// Promote ends the standby: it replays the newest restore point, opens the keys for writes, and activates the keyspaces. It may be
@@ -119,6 +141,9 @@ type UnimplementedRestoreServiceServer struct{}
 
 func (UnimplementedRestoreServiceServer) Restore(*RestoreRequest, grpc.ServerStreamingServer[RestoreResponse]) error {
 	return status.Error(codes.Unimplemented, "method Restore not implemented")
+}
+func (UnimplementedRestoreServiceServer) BulkImport(grpc.BidiStreamingServer[BulkImportRequest, BulkImportResponse]) error {
+	return status.Error(codes.Unimplemented, "method BulkImport not implemented")
 }
 func (UnimplementedRestoreServiceServer) AbandonRestore(context.Context, *AbandonRestoreRequest) (*AbandonRestoreResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AbandonRestore not implemented")
@@ -157,6 +182,13 @@ func _RestoreService_Restore_Handler(srv interface{}, stream grpc.ServerStream) 
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RestoreService_RestoreServer = grpc.ServerStreamingServer[RestoreResponse]
+
+func _RestoreService_BulkImport_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(RestoreServiceServer).BulkImport(&grpc.GenericServerStream[BulkImportRequest, BulkImportResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RestoreService_BulkImportServer = grpc.BidiStreamingServer[BulkImportRequest, BulkImportResponse]
 
 func _RestoreService_AbandonRestore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(AbandonRestoreRequest)
@@ -216,6 +248,12 @@ var RestoreService_ServiceDesc = grpc.ServiceDesc{
 			Handler:       _RestoreService_Restore_Handler,
 			ServerStreams: true,
 		},
+		{
+			StreamName:    "BulkImport",
+			Handler:       _RestoreService_BulkImport_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
 	},
 	Metadata: "shardd/v1/restore.proto",
 }
@@ -225,6 +263,8 @@ const (
 	RestorePeerService_IngestRows_FullMethodName    = "/shardd.v1.RestorePeerService/IngestRows"
 	RestorePeerService_CopyRows_FullMethodName      = "/shardd.v1.RestorePeerService/CopyRows"
 	RestorePeerService_ReplayChanges_FullMethodName = "/shardd.v1.RestorePeerService/ReplayChanges"
+	RestorePeerService_ReadUpload_FullMethodName    = "/shardd.v1.RestorePeerService/ReadUpload"
+	RestorePeerService_CheckRoom_FullMethodName     = "/shardd.v1.RestorePeerService/CheckRoom"
 )
 
 // RestorePeerServiceClient is the client API for RestorePeerService service.
@@ -233,7 +273,7 @@ const (
 //
 // RestorePeerService is what the node that coordinates a restore asks of the others.
 type RestorePeerServiceClient interface {
-	// StageRows reads rows from a backup, and keeps them as tables for the replica of a shard.
+	// StageRows reads rows from a backup or a bulk import, and keeps them as tables for the replica of a shard.
 	StageRows(ctx context.Context, in *StageRowsRequest, opts ...grpc.CallOption) (*StageRowsResponse, error)
 	// IngestRows has the shard's leader propose the entry. Other nodes answer UNAVAILABLE.
 	IngestRows(ctx context.Context, in *IngestRowsRequest, opts ...grpc.CallOption) (*IngestRowsResponse, error)
@@ -241,6 +281,10 @@ type RestorePeerServiceClient interface {
 	CopyRows(ctx context.Context, in *CopyRowsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CopyRowsResponse], error)
 	// ReplayChanges reads files of an archive, and writes their changes to the shards.
 	ReplayChanges(ctx context.Context, in *ReplayChangesRequest, opts ...grpc.CallOption) (*ReplayChangesResponse, error)
+	// ReadUpload sends the rows of a bulk import from its coordinator to a replica that is staging them.
+	ReadUpload(ctx context.Context, in *ReadUploadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadUploadResponse], error)
+	// CheckRoom fails with RESOURCE_EXHAUSTED if the node's disk cannot take so many bytes.
+	CheckRoom(ctx context.Context, in *CheckRoomRequest, opts ...grpc.CallOption) (*CheckRoomResponse, error)
 }
 
 type restorePeerServiceClient struct {
@@ -300,13 +344,42 @@ func (c *restorePeerServiceClient) ReplayChanges(ctx context.Context, in *Replay
 	return out, nil
 }
 
+func (c *restorePeerServiceClient) ReadUpload(ctx context.Context, in *ReadUploadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadUploadResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &RestorePeerService_ServiceDesc.Streams[1], RestorePeerService_ReadUpload_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ReadUploadRequest, ReadUploadResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RestorePeerService_ReadUploadClient = grpc.ServerStreamingClient[ReadUploadResponse]
+
+func (c *restorePeerServiceClient) CheckRoom(ctx context.Context, in *CheckRoomRequest, opts ...grpc.CallOption) (*CheckRoomResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckRoomResponse)
+	err := c.cc.Invoke(ctx, RestorePeerService_CheckRoom_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RestorePeerServiceServer is the server API for RestorePeerService service.
 // All implementations must embed UnimplementedRestorePeerServiceServer
 // for forward compatibility.
 //
 // RestorePeerService is what the node that coordinates a restore asks of the others.
 type RestorePeerServiceServer interface {
-	// StageRows reads rows from a backup, and keeps them as tables for the replica of a shard.
+	// StageRows reads rows from a backup or a bulk import, and keeps them as tables for the replica of a shard.
 	StageRows(context.Context, *StageRowsRequest) (*StageRowsResponse, error)
 	// IngestRows has the shard's leader propose the entry. Other nodes answer UNAVAILABLE.
 	IngestRows(context.Context, *IngestRowsRequest) (*IngestRowsResponse, error)
@@ -314,6 +387,10 @@ type RestorePeerServiceServer interface {
 	CopyRows(*CopyRowsRequest, grpc.ServerStreamingServer[CopyRowsResponse]) error
 	// ReplayChanges reads files of an archive, and writes their changes to the shards.
 	ReplayChanges(context.Context, *ReplayChangesRequest) (*ReplayChangesResponse, error)
+	// ReadUpload sends the rows of a bulk import from its coordinator to a replica that is staging them.
+	ReadUpload(*ReadUploadRequest, grpc.ServerStreamingServer[ReadUploadResponse]) error
+	// CheckRoom fails with RESOURCE_EXHAUSTED if the node's disk cannot take so many bytes.
+	CheckRoom(context.Context, *CheckRoomRequest) (*CheckRoomResponse, error)
 	mustEmbedUnimplementedRestorePeerServiceServer()
 }
 
@@ -335,6 +412,12 @@ func (UnimplementedRestorePeerServiceServer) CopyRows(*CopyRowsRequest, grpc.Ser
 }
 func (UnimplementedRestorePeerServiceServer) ReplayChanges(context.Context, *ReplayChangesRequest) (*ReplayChangesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplayChanges not implemented")
+}
+func (UnimplementedRestorePeerServiceServer) ReadUpload(*ReadUploadRequest, grpc.ServerStreamingServer[ReadUploadResponse]) error {
+	return status.Error(codes.Unimplemented, "method ReadUpload not implemented")
+}
+func (UnimplementedRestorePeerServiceServer) CheckRoom(context.Context, *CheckRoomRequest) (*CheckRoomResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckRoom not implemented")
 }
 func (UnimplementedRestorePeerServiceServer) mustEmbedUnimplementedRestorePeerServiceServer() {}
 func (UnimplementedRestorePeerServiceServer) testEmbeddedByValue()                            {}
@@ -422,6 +505,35 @@ func _RestorePeerService_ReplayChanges_Handler(srv interface{}, ctx context.Cont
 	return interceptor(ctx, in, info, handler)
 }
 
+func _RestorePeerService_ReadUpload_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ReadUploadRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(RestorePeerServiceServer).ReadUpload(m, &grpc.GenericServerStream[ReadUploadRequest, ReadUploadResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RestorePeerService_ReadUploadServer = grpc.ServerStreamingServer[ReadUploadResponse]
+
+func _RestorePeerService_CheckRoom_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckRoomRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestorePeerServiceServer).CheckRoom(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RestorePeerService_CheckRoom_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestorePeerServiceServer).CheckRoom(ctx, req.(*CheckRoomRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // RestorePeerService_ServiceDesc is the grpc.ServiceDesc for RestorePeerService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -441,11 +553,20 @@ var RestorePeerService_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "ReplayChanges",
 			Handler:    _RestorePeerService_ReplayChanges_Handler,
 		},
+		{
+			MethodName: "CheckRoom",
+			Handler:    _RestorePeerService_CheckRoom_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "CopyRows",
 			Handler:       _RestorePeerService_CopyRows_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "ReadUpload",
+			Handler:       _RestorePeerService_ReadUpload_Handler,
 			ServerStreams: true,
 		},
 	},

@@ -29,6 +29,9 @@ type Writer struct {
 	Options TableOptions
 	Tables  int      // the number of the next table
 	Files   []string // the paths of the tables so far
+	// Uncached keeps the tables out of the page cache, where they would displace rows that clients read. The kernel then also
+	// reuses a few pages, which is faster than taking new ones.
+	Uncached bool
 
 	table *sstable.Writer // nil between two tables
 	file  *tableFile
@@ -51,7 +54,7 @@ func (w *Writer) Set(key, value []byte) error {
 		if err != nil {
 			return err
 		}
-		w.file = &tableFile{file: f}
+		w.file = &tableFile{file: f, uncached: w.Uncached}
 		w.table = sstable.NewWriter(w.file, w.Options.WriterOptions)
 		w.Tables, w.Files = w.Tables+1, append(w.Files, path)
 	}
@@ -92,9 +95,10 @@ const writeBackBytes = 1 << 20
 // tableFile is the objstorage.Writable of one table. Pebble writes to it from a goroutine of its own, and reports a failure only at the
 // end of the table. So the file keeps its first error, which lets the Writer stop at once on a full disk.
 type tableFile struct {
-	file    vfs.File // buffered by the guard
-	written int64
-	err     atomic.Pointer[error]
+	file     vfs.File // buffered by the guard
+	uncached bool
+	written  int64
+	err      atomic.Pointer[error]
 }
 
 func (f *tableFile) fail(err error) { f.err.CompareAndSwap(nil, &err) }
@@ -116,6 +120,9 @@ func (f *tableFile) Write(p []byte) error {
 	_, err := f.file.Write(p)
 	if whole := f.written - f.written%writeBackBytes; err == nil && whole > before {
 		_, err = f.file.SyncTo(whole)
+		if earlier := before - before%writeBackBytes; f.uncached && earlier > 0 { // SyncTo has waited for those bytes
+			storefs.Uncache(f.file, earlier)
+		}
 	}
 	if err != nil {
 		f.fail(err)
@@ -124,7 +131,13 @@ func (f *tableFile) Write(p []byte) error {
 }
 
 // Finish implements objstorage.Writable.
-func (f *tableFile) Finish() error { return cmp.Or(f.file.Sync(), f.file.Close()) }
+func (f *tableFile) Finish() error {
+	err := f.file.Sync()
+	if err == nil && f.uncached {
+		storefs.Uncache(f.file, 0)
+	}
+	return cmp.Or(err, f.file.Close())
+}
 
 // Abort implements objstorage.Writable.
 func (f *tableFile) Abort() { _ = f.file.Close() } // the table has failed already

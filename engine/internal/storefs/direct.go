@@ -11,3 +11,10 @@ func ReadDirect(file vfs.File, p []byte, offset int64) int {
 	n, _ := file.ReadAt(p, offset)
 	return n
 }
+
+// Uncache removes the first bytes of a file from the page cache, or all of them for 0, as far as they have reached the disk.
+func Uncache(file vfs.File, bytes int64) {
+	if fd := file.Fd(); fd != vfs.InvalidFd {
+		uncache(fd, bytes)
+	}
+}

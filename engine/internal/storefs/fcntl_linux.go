@@ -37,3 +37,5 @@ func setDirect(fd uintptr, on bool) bool {
 func readCached(fd uintptr, p []byte, off int64) (int, error) {
 	return unix.Preadv2(int(fd), [][]byte{p}, off, unix.RWF_NOWAIT)
 }
+
+func uncache(fd uintptr, bytes int64) { _ = unix.Fadvise(int(fd), 0, bytes, unix.FADV_DONTNEED) } // advice

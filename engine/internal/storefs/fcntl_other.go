@@ -15,3 +15,5 @@ func lockForReading(name string) (io.Closer, error) {
 func setDirect(uintptr, bool) bool { return false }
 
 func readCached(uintptr, []byte, int64) (int, error) { return 0, syscall.ENOSYS }
+
+func uncache(uintptr, int64) {}

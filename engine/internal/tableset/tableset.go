@@ -173,7 +173,7 @@ func noRoom(err error) error {
 }
 
 func (t *Store) newWriter(dir string) *ingest.Writer {
-	return &ingest.Writer{Dir: storefs.Dir{FS: t.Dir.FS, Path: dir}, Options: t.Tables()}
+	return &ingest.Writer{Dir: storefs.Dir{FS: t.Dir.FS, Path: dir}, Options: t.Tables(), Uncached: true}
 }
 
 // write writes the tables of a set into dir.

@@ -18,11 +18,11 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// This file shows and abandons unfinished restores.
+// This file shows and abandons unfinished restores and bulk imports.
 
 func toRestoreJobJSON(s *sharddv1.ReplayState) backupJobJSON {
 	return backupJobJSON{
-		ID: s.RestoreId, Kind: "restore", State: render.Either(s.Error == "", "running", "stopped"), Error: s.Error, URL: s.Url,
+		ID: s.RestoreId, Kind: render.Either(s.BulkImport, "import", "restore"), State: render.Either(s.Error == "", "running", "stopped"), Error: s.Error, URL: s.Url,
 		RangeJSON: backupRangeJSON(s), Base: s.BackupId, At: s.At, Progress: s.Progress,
 		ProgressAt: render.Either(s.ProgressMs == 0, "", pointTime(int64(s.ProgressMs))),
 	}
@@ -31,7 +31,12 @@ func toRestoreJobJSON(s *sharddv1.ReplayState) backupJobJSON {
 // describeRestore returns the lines for an unfinished restore.
 func describeRestore(s *sharddv1.ReplayState) string {
 	j := toRestoreJobJSON(s)
-	text := fmt.Sprintf("restore %s of backup %s at %s: %s; clients cannot use %s", j.ID, j.Base, j.URL, j.State, render.UserRange(s.StartKey, s.EndKey))
+	what := fmt.Sprintf("restore %s of backup %s at %s", j.ID, j.Base, j.URL)
+	same := "the ID " + j.Base + render.Either(j.At == "", "", " and --at "+j.At)
+	if s.BulkImport {
+		what, same = "bulk import "+j.ID, "the same rows"
+	}
+	text := fmt.Sprintf("%s: %s; clients cannot use %s", what, j.State, render.UserRange(s.StartKey, s.EndKey))
 	if j.Progress != "" {
 		text += fmt.Sprintf("\n  last progress: %s, at %s", j.Progress, j.ProgressAt)
 	}
@@ -40,7 +45,7 @@ func describeRestore(s *sharddv1.ReplayState) string {
 	}
 	text += "\n  error: " + j.Error
 	if s.Stage != sharddv1.RestoreStage_RESTORE_STAGE_DISCARDING {
-		text += "\n  to finish it, repeat its command with the ID " + j.Base + render.Either(j.At == "", "", " and --at "+j.At)
+		text += "\n  to finish it, repeat its command with " + same
 	}
 	return text + "\n  to give it up, run `shardctl backup abandon " + j.ID + "`"
 }
@@ -56,9 +61,9 @@ func newBackupAbandon(o *env.Conn) *cobra.Command {
 	var yes bool
 	c := &cobra.Command{
 		Use:   "abandon [RESTORE]",
-		Short: "Give up an unfinished restore, and open its keys again",
-		Long: `Give up an unfinished restore. The command deletes the rows that it has restored, and lets clients use its target again.
-A restore that was interrupted after its last row keeps its rows. If several restores are unfinished, name one from
+		Short: "Give up an unfinished restore or bulk import, and open its keys again",
+		Long: `Give up an unfinished restore or bulk import. The command deletes its rows, and lets clients use its target again.
+One that was interrupted after its last row keeps its rows. If several are unfinished, name one from
 "shardctl backup status".
 
 Keyspaces that were partly restored stay, and serve nothing. Remove them with "shardctl keyspace delete".
@@ -85,7 +90,8 @@ func abandon(ctx context.Context, c backupCall, yes bool) error {
 		return cli.Usagef("several restores are unfinished: name one of %s, which `shardctl backup status` describes", strings.Join(ids, ", "))
 	case len(restores) == 1:
 		s := restores[0]
-		id, question = s.RestoreId, fmt.Sprintf("Delete the rows that backup %s has brought to %s?", s.BackupId, render.UserRange(s.StartKey, s.EndKey))
+		source := render.Either(s.BulkImport, "a bulk import", "backup "+s.BackupId)
+		id, question = s.RestoreId, fmt.Sprintf("Delete the rows that %s has brought to %s?", source, render.UserRange(s.StartKey, s.EndKey))
 	case len(c.args) > 0:
 		return cli.Fail(cli.ExitNotFound, "See `shardctl backup status`.", "there is no unfinished restore %s", c.args[0])
 	}
@@ -101,10 +107,13 @@ func abandon(ctx context.Context, c backupCall, yes bool) error {
 		return err
 	}
 	out := abandonedJSON{s.RestoreId, s.BackupId, s.Stage == sharddv1.RestoreStage_RESTORE_STAGE_COMPLETE, backupRangeJSON(s)}
-	if s.BackupId == "" {
+	if s.BackupId == "" && !s.BulkImport {
 		return c.print(out, "opened the keys that were left closed; their rows may be only a part of a backup")
 	}
 	text := render.Either(out.KeptRows, "kept its rows, which were complete", "deleted its rows")
+	if s.BulkImport {
+		return c.print(out, "abandoned the bulk import into %s, and %s", render.UserRange(s.StartKey, s.EndKey), text)
+	}
 	if wire.UserSpan(s.StartKey, s.EndKey).MeetsKeyspaceRoot() {
 		text += "\nnote: rows below " + base.KeyspaceRoot + " stay: see `shardctl keyspace list`"
 	}

@@ -148,27 +148,10 @@ func printList[T any](c backupCall, v any, columns render.Columns[T], rows []T, 
 	return render.Write(c.OutOrStdout(), columns.Text(rows)+render.Section("Errors", errs))
 }
 
-// progress returns a function that shows how far something is: as a bar on a terminal, else in a line every few seconds.
-func (c backupCall) progress() (show func(done, of uint32, text string), erase func()) {
-	screen, last := cli.NewScreen(c.ErrOrStderr()), time.Now()
-	draw := func(lines ...string) {
-		if screen != nil && !c.asJSON {
-			_ = screen.Draw(lines) // the result matters, and goes elsewhere
-		}
-	}
-	return func(done, of uint32, text string) {
-		draw(strings.Split(render.Bar(float64(done)/float64(max(of, 1)), 12)+" "+text, "\n")...)
-		if screen == nil && !c.asJSON && time.Since(last) >= 5*time.Second {
-			fmt.Fprintln(c.ErrOrStderr(), text)
-			last = time.Now()
-		}
-	}, func() { draw() }
-}
-
-// liveProgress is progress for calls that may be silent for long. It shows the last text again each second, beginning with waiting.
+// liveProgress is render.Progress for calls that may be silent for long. It shows the last text again each second, beginning with waiting.
 // show may be called from any goroutine.
 func (c backupCall) liveProgress(waiting string) (show func(done, of uint32, text string), erase func()) {
-	draw, wipe := c.progress()
+	draw, wipe := render.Progress(c.ErrOrStderr(), c.asJSON)
 	var mu sync.Mutex
 	last := func() { draw(0, 1, waiting) }
 	stop := longjob.Every(c.long, time.Second, func(context.Context) {
@@ -262,7 +245,7 @@ func toBackupJobJSON(j *sharddv1.BackupJob) backupJobJSON {
 
 // await follows a job to its end.
 func (c backupCall) await(id string) (backupJobJSON, error) {
-	show, erase := c.progress()
+	show, erase := render.Progress(c.ErrOrStderr(), c.asJSON)
 	job, err := c.admin.WaitBackup(c.long, id, func(job *sharddv1.BackupJob) {
 		j := toBackupJobJSON(job)
 		show(j.ShardsDone, j.Shards, strings.TrimSpace(fmt.Sprintf("%s %s: %d/%d shards, read %s, wrote %s\n%s", render.Clock(render.Millis(j.TookMS)),

@@ -256,10 +256,7 @@ func ScanLines(text io.Reader, limit int) *bufio.Scanner {
 	lines.Buffer(make([]byte, min(limit, 64<<10)), limit)
 	searched := 0 // bytes of the present line that are known not to end it
 	lines.Split(func(data []byte, atEOF bool) (int, []byte, error) {
-		end := len(data)
-		if at := bytes.IndexAny(data[searched:], "\r\n"); at >= 0 {
-			end = searched + at
-		}
+		end := searched + lineLength(data[searched:])
 		rest := data[end:]
 		if len(data) == 0 || !atEOF && (len(rest) == 0 || string(rest) == "\r") { // a line feed may follow
 			searched = end
@@ -272,4 +269,17 @@ func ScanLines(text io.Reader, limit int) *bufio.Scanner {
 		return min(end+1, len(data)), data[:end], nil
 	})
 	return lines
+}
+
+// lineLength returns the number of bytes before the first CR or LF. bytes.IndexAny is many times slower than two calls of
+// bytes.IndexByte. The steps keep the search for LF short in a text that has only CR.
+func lineLength(text []byte) (n int) {
+	for step := range slices.Chunk(text, 2<<10) {
+		line, _, _ := bytes.Cut(step, []byte("\n"))
+		line, _, _ = bytes.Cut(line, []byte("\r"))
+		if n += len(line); len(line) < len(step) {
+			break
+		}
+	}
+	return n
 }

@@ -1,5 +1,5 @@
-// Package transfer has the import and export commands, which copy rows between a cluster and files or etcd. They are ordinary
-// clients: all data passes through shardctl. For backups that the nodes write themselves, see package backup.
+// Package transfer has the import and export commands, which copy rows between a cluster and files or etcd. All data passes
+// through shardctl. For backups that the nodes write themselves, see package backup.
 package transfer
 
 import (

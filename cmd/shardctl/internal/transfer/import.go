@@ -45,6 +45,7 @@ type importFlags struct {
 	dryRun     bool
 	noExpiry   bool
 	overwrite  bool
+	bulk       bool
 }
 
 // priority is the value of --priority.
@@ -92,10 +93,15 @@ Pass --overwrite to replace such rows. If the file has the same key twice, the l
 and a chunk with a bad row is not written. An interrupted import prints the --from-line flag that resumes it. It is also
 safe to start over. Both may need --overwrite if the file has a key twice.
 
+--bulk loads an empty range several times faster, and needs an admin. It sorts the rows in $TMPDIR, and has the nodes
+ingest them as tables. Each key may occur only once. Clients cannot use the range from the first key to the last until
+it has all rows. To continue an interrupted bulk import, run the command again with the same rows. To give it up, run
+"shardctl backup abandon".
+
 A file from "shardd debug salvage" also has the rows of keyspaces. If the cluster has no keyspace of that name, the
 import writes the rows, checks them and activates the keyspace, which needs an admin. A keyspace that the cluster already
 has stays as it is.`,
-		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --dry-run\n  zcat all.jsonl.gz | shardctl import -",
+		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --dry-run\n  zcat all.jsonl.gz | shardctl import - --bulk",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if f.format == "" && input.IsCSV(args[0]) {
@@ -106,6 +112,8 @@ has stays as it is.`,
 				return cli.Usagef("--format %s: want json or csv", f.format)
 			case f.parallel < 1 || f.parallel > 1024:
 				return cli.Usagef("--parallel %d: want 1 to 1024", f.parallel)
+			case f.bulk && slices.ContainsFunc([]string{"overwrite", "parallel", "priority"}, c.Flags().Changed):
+				return cli.Usagef("--bulk writes no batches, and only to an empty range: leave out --overwrite, --parallel and --priority")
 			}
 			in := c.InOrStdin()
 			if args[0] != "-" {
@@ -115,6 +123,9 @@ has stays as it is.`,
 				}
 				defer file.Close()
 				in = file
+			}
+			if f.bulk {
+				return runBulkImport(c, o, &f, in, args[0])
 			}
 			if f.dryRun {
 				im := &importer{flags: &f, done: newRowProgress(c, "checked")}
@@ -127,7 +138,7 @@ has stays as it is.`,
 				}
 				defer a.Close()
 				im := &importer{flags: &f, ctx: ctx, db: db, done: newRowProgress(c, "imported")}
-				im.keyspaces = fileKeyspaces{admin: a, timeout: o.Timeout}
+				im.keyspaces, im.maySuggestBulk = fileKeyspaces{admin: a, timeout: o.Timeout}, !f.overwrite
 				err = im.read(in, args[0])
 				if err == nil {
 					if err = im.differences(); err == nil {
@@ -156,6 +167,7 @@ has stays as it is.`,
 	fl.BoolVar(&f.dryRun, "dry-run", false, "check the file and list bad rows, but write nothing")
 	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows without a TTL, including rows that have expired")
 	fl.BoolVar(&f.overwrite, "overwrite", false, "replace rows that have another value or expiry")
+	fl.BoolVar(&f.bulk, "bulk", false, "sort the rows, and load them as tables into an empty range")
 	c.AddCommand(newImportEtcd(o))
 	return c
 }
@@ -186,7 +198,9 @@ type importer struct {
 	db    *client.DB // nil: only check
 	done  *rowProgress
 
-	keyspaces fileKeyspaces
+	keyspaces      fileKeyspaces
+	bulk           *bulkRows // if set, it takes the rows
+	maySuggestBulk bool
 
 	rows   []importRow
 	bytes  int
@@ -208,6 +222,9 @@ type importer struct {
 func (im *importer) add(line int, row importRow) error {
 	if err := row.check(); err != nil {
 		return err
+	}
+	if im.bulk != nil {
+		return im.addToBulk(line, row)
 	}
 	if base.IsKeyspaceRow(row.key) {
 		write, leftOut, err := im.keyspaces.take(im.ctx, row.key)
@@ -232,6 +249,7 @@ func (im *importer) add(line int, row importRow) error {
 // flush writes what has gathered. What the cluster says is kept apart from what is wrong with the file.
 func (im *importer) flush() error {
 	if im.db != nil && len(im.rows) > 0 {
+		im.suggestBulk()
 		if im.failed = im.store(im.rows); im.failed != nil {
 			return im.failed
 		}

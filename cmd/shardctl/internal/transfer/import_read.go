@@ -63,7 +63,7 @@ func (im *importer) addLine(line int, row importRow, expires string) error {
 		if !ok {
 			return fmt.Errorf("%s is %.64q: want a time with a time zone, such as 2030-01-31T12:00:00Z, or pass --no-expiry", expiresColumn, expires)
 		}
-		if at.Before(time.Now()) {
+		if im.bulk == nil && at.Before(time.Now()) { // a bulk import leaves them out after the sort
 			im.done.expired++
 			return nil
 		}
@@ -92,6 +92,7 @@ func parseTime(text string) (time.Time, bool) {
 
 func (im *importer) jsonLines(text *bufio.Reader, name string) error {
 	lines, n := input.ScanLines(text, input.MaxLine), 1
+	var simple simpleRows
 	for ; lines.Scan(); n++ {
 		if n < im.flags.from && bytes.Contains(lines.Bytes(), []byte(base.KeyspaceRoot)) {
 			if err := im.noteSkipped(lines.Bytes()); err != nil {
@@ -101,7 +102,13 @@ func (im *importer) jsonLines(text *bufio.Reader, name string) error {
 		if n < im.flags.from || len(bytes.TrimSpace(lines.Bytes())) == 0 {
 			continue
 		}
-		row, expires, err := parseRow(lines.Bytes())
+		var err error
+		row, expires, ok := simple.parse(lines.Bytes())
+		if !ok {
+			row, expires, err = parseRow(lines.Bytes())
+		} else if im.bulk == nil { // the row waits for its batch
+			row.key, row.value = bytes.Clone(row.key), bytes.Clone(row.value)
+		}
 		if err == nil {
 			err = im.addLine(n, row, expires)
 		}

@@ -27,7 +27,7 @@ type rowProgress struct {
 	rows  int64
 	bytes int64
 
-	expiring               int64                   // of rows
+	expiring, resumed      int64                   // of rows
 	expired, leased, bad   int64                   // left out
 	ofKeyspaces, different int64                   // left out
 	leases                 int64                   // of an import into a keyspace
@@ -83,6 +83,7 @@ func (p *rowProgress) end(asJSON bool) error {
 	}{
 		{p.revision, "revision", "revision of etcd"},
 		{p.expiring, "expiring", "rows that expire"},
+		{p.resumed, "resumed_rows", "stored before an interruption"},
 		{p.expired, "expired", "left out, expired already"},
 		{p.leased, "leased", "left out, with a lease"},
 		{p.different, "different", "left out, different in the cluster"},

@@ -221,8 +221,21 @@ func Restored(req *pb.RestoreRequest, p *pb.RestoreResponse, err error) *pb.Clus
 	return e
 }
 
+// Imported returns the event of a bulk import that has ended, given its last progress and its error.
+func Imported(p *pb.RestoreResponse, err error) *pb.ClusterEvent {
+	e := &pb.ClusterEvent{Topic: Backups, Summary: "Imported " + base.Count(p.Rows, "row"), Detail: fmt.Sprintf("from key %.80q", p.Start)}
+	if p.Phase != "done" { // as in Restored
+		e.Summary, e.Warning = "A bulk import stopped after "+base.Count(p.Rows, "row"), true
+		e.Detail = clip(join(e.Detail, status.Convert(err).Message()), maxDetail)
+	}
+	return e
+}
+
 // Abandoned returns the event of a restore that was given up.
 func Abandoned(state *pb.ReplayState) *pb.ClusterEvent {
+	if state.BulkImport {
+		return &pb.ClusterEvent{Topic: Backups, Summary: "Abandoned the bulk import " + state.RestoreId}
+	}
 	if state.BackupId == "" {
 		return &pb.ClusterEvent{Topic: Backups, Summary: "Opened the keys that a lost restore had closed", Warning: true}
 	}

@@ -150,12 +150,15 @@ var table = map[string]Policy{
 	pb.ViewService_ListViews_FullMethodName: {Allow: Principals, Redact: redactViews},
 
 	pb.RestoreService_Restore_FullMethodName:           {Allow: Admins, retry: neverUnlessDryRun, AuditResult: restoreResult},
+	pb.RestoreService_BulkImport_FullMethodName:        {Allow: Admins, retry: never, AuditSkip: importsNothing, AuditResult: importResult},
 	pb.RestoreService_AbandonRestore_FullMethodName:    {Allow: Admins, retry: never},
 	pb.RestoreService_Promote_FullMethodName:           {Allow: Admins, retry: idempotent},
 	pb.RestorePeerService_ReplayChanges_FullMethodName: {Allow: Nodes},
 	pb.RestorePeerService_StageRows_FullMethodName:     {Allow: Nodes},
 	pb.RestorePeerService_IngestRows_FullMethodName:    {Allow: Nodes},
 	pb.RestorePeerService_CopyRows_FullMethodName:      {Allow: Nodes},
+	pb.RestorePeerService_ReadUpload_FullMethodName:    {Allow: Nodes},
+	pb.RestorePeerService_CheckRoom_FullMethodName:     {Allow: Nodes},
 
 	pb.ViewPeerService_SurveyShards_FullMethodName:  {Allow: Nodes},
 	pb.ViewPeerService_DrainShards_FullMethodName:   {Allow: Nodes},
@@ -248,6 +251,8 @@ func onlyImportsKeys(req any) bool {
 	return r.Users == nil && r.Limits == nil && len(r.Leases) == 0 && !r.ClearLeases
 }
 
+func importsNothing(req any) bool { return len(req.(*pb.BulkImportRequest).Plan.GetParts()) == 0 }
+
 // The AuditResult column.
 
 func jobResult(_, resp any) map[string]any {
@@ -311,6 +316,14 @@ func restoreResult(req, resp any) map[string]any {
 		}
 	}
 	return result
+}
+
+func importResult(req, _ any) map[string]any {
+	var rows uint64
+	for _, part := range req.(*pb.BulkImportRequest).Plan.GetParts() {
+		rows += part.Rows
+	}
+	return map[string]any{"rows": rows}
 }
 
 func keyspaceFields(k *pb.KeyspaceInfo) map[string]any {

@@ -201,6 +201,27 @@ func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	return err
 }
 
+// RunBulkImport is RunRestore for a bulk import, whose plan it reads. It records the call when it begins, and again if it fails.
+// The row guard has nothing to check, because an import leaves out the keys of keyspaces.
+func (a *Authorizer) RunBulkImport(stream pb.RestoreService_BulkImportServer, run func(context.Context, *pb.BulkPlan) error) error {
+	const method = pb.RestoreService_BulkImport_FullMethodName
+	ctx, began := stream.Context(), time.Now()
+	p, err := a.admit(ctx, method)
+	if err != nil {
+		return err
+	}
+	req, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	a.audit.called(ctx, p.who, method, req, nil, nil, time.Since(began))
+	err = a.whileAllowed(ctx, method, func(ctx context.Context) error { return run(caller.WithRequester(ctx, p.who), req.Plan) })
+	if err != nil {
+		a.audit.called(ctx, p.who, method, req, nil, err, time.Since(began))
+	}
+	return err
+}
+
 // recheckEvery is how often the caller of a long call is checked again.
 const recheckEvery = 200 * time.Millisecond
 
