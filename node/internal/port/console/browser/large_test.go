@@ -149,11 +149,13 @@ func backups() *pb.BackupCatalog {
 }
 
 func locks() []*pb.Lock {
-	const batch = 0xfedcba9876543211
+	const batch, holder, waiter = 0xfedcba9876543211, 0xaaaa000000000001, 0xbbbb000000000002
 	keys := []*pb.LockedKeys{{Start: key(9), Exclusive: true}, {Start: key(10), End: []byte{3}}}
 	return []*pb.Lock{
 		{ShardId: 9, Leader: true, State: "held", Operation: "batch", AgeMs: 7000, Keys: keys, BatchId: batch, Coordinator: 2, Client: "10.0.0.7:5100"},
 		{ShardId: 9, Leader: true, State: "waiting", Operation: "put", AgeMs: 400, Keys: keys[:1], BatchId: batch},
+		{ShardId: 8, Leader: true, State: "locked", Operation: "lock", AgeMs: 300, Keys: keys[:1], BatchId: holder, TransactionId: holder},
+		{ShardId: 8, Leader: true, State: "waiting", Operation: "lock", AgeMs: 200, Keys: keys[:1], BatchId: holder, TransactionId: waiter},
 	}
 }
 

@@ -116,6 +116,8 @@ func TestLocksFailedTransfersBadLinksAndSearches(t *testing.T) {
 	p.shows("#page tr", `5f0c2a9be1d47c36\s+transaction\s+ada\s+3 min\s+3.0 MiB\s+n1 n2`)
 	p.shows("#page tr", `s9\s+held\s+7 s\s+fedcba9876543211\s+n2\s+10.0.0.7:5100\s+exclusive user/00009\s+shared user/00010 \.\. last`)
 	p.shows("#page tr", `s9\s+put waits\s+400 ms\s+fedcba9876543211`)
+	p.shows("#page tr", `s8\s+locked\s+300 ms\s+aaaa000000000001`)
+	p.shows("#page tr", `s8\s+lock waits\s+in bbbb000000000002\s+200 ms\s+aaaa000000000001`)
 	p.shoot("transactions")
 	p.visit("jobs")
 	p.shows("#page tr", `5 s ago\s+transfer s9[^]*n3 is behind`)

@@ -26,7 +26,8 @@ const lockedKeys = k => h('p', h('span.dim', k.exclusive ? 'exclusive ' : 'share
 
 const lockRow = l => [
   link('s' + l.shard_id),
-  [l.state === 'waiting' ? badge('warn', l.operation + ' waits') : badge('busy', l.state), !l.leader && [' ', badge('dim', 'may be out of date')]],
+  [l.state === 'waiting' ? badge('warn', l.operation + ' waits') : badge('busy', l.state), !l.leader && [' ', badge('dim', 'may be out of date')],
+    l.state === 'waiting' && l.transaction_id && h('p.dim.nowrap', 'in ', h('code', l.transaction_id))],
   age(l.age_ms), h('span.nowrap', h('code', l.batch_id || '–')), l.coordinator ? link('n' + l.coordinator) : '–', h('bdi', l.client || '–'),
   h('div.location', l.keys.map(lockedKeys), more(l.more_keys)),
 ];
