@@ -25,6 +25,7 @@ import (
 //	features_list.go      the features, and the methods that each needs
 //	features_clusters.go  the interfaces, the clusters behind them, and their data
 //	features_contention.go  the features of hot keys and queues
+//	features_counts.go    counts and estimates, through all interfaces
 //	features_go.go        Shardd's Go client
 //	features_grpc.go      Shardd's gRPC API
 //	features_http.go      Shardd's HTTP API, and etcd's gateway

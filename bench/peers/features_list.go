@@ -177,6 +177,8 @@ func features() []feature {
 		{name: "scan/overwritten", table: overwrittenTable, load: afterOverwrites(scans(long, false)).by(several)},
 		{name: "scan/overwritten-reverse", table: overwrittenTable, load: afterOverwrites(scans(long, true)).by(several)},
 		{name: "scan/between-writes", table: overwrittenTable, load: betweenWrites(scans(long, false)).by(several)},
+		{name: "count", table: bulkTable, load: repeating(countTable[rowCounter])},
+		{name: "estimate", table: bulkTable, load: repeating(estimateTable), baseline: "a count", instead: new(repeating(countTable[estimator]))},
 
 		{name: "put/one", table: writtenTable, load: put},
 		{name: "put/many", table: writtenTable, load: put.by(many)},

@@ -21,7 +21,7 @@ func TestEachFeatureAndInterfaceHasItsRows(t *testing.T) {
 			t.Errorf("no interface has the feature %s", f.name)
 		}
 	}
-	for name, want := range map[string]int{"go": 51, "grpc": 43, "http": 33, "etcd": 42, "shardctl": 27, "node": 41, "python": 41} {
+	for name, want := range map[string]int{"go": 53, "grpc": 45, "http": 35, "etcd": 43, "shardctl": 29, "node": 43, "python": 43} {
 		if ofInterface[name] != want {
 			t.Errorf("%s has %d rows, want %d", name, ofInterface[name], want)
 		}

@@ -21,6 +21,8 @@ function sharddCalls() {
       for await (const row of db.range(start, end).scan({ reverse })) rows += Number(row.value.length > 0);
       return rows;
     },
+    count: async (prefix) => (await db.prefix(prefix).count()).rows,
+    estimate: (prefix) => db.prefix(prefix).estimate(),
     put: (key, length) => db.put(key, valueOf(length)),
     put_for: (key, length, seconds) => db.put(key, valueOf(length), { ttlMs: 1000 * seconds }),
     create: (key, length) => db.put(key, valueOf(length), { ifVersion: 0n }),
@@ -68,6 +70,7 @@ function etcd3Calls() {
       const range = etcd.getAll().inRange(new Range(start, end));
       return (await (reverse ? range.sort("Key", "Descend") : range).exec()).kvs.length;
     },
+    count: (prefix) => etcd.getAll().prefix(prefix).count(),
     put: (key, length) => etcd.put(key).value(valueOf(length)).exec(),
     async put_for(key, length, seconds) {
       const { ID } = await etcd.leaseClient.leaseGrant({ TTL: seconds });

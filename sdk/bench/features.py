@@ -30,6 +30,12 @@ class Calls:
     async def scan(self, start: str, end: str, reverse: bool) -> int:
         return len([row async for row in self.db.range(start, end).scan(reverse=reverse)])
 
+    async def count(self, prefix: str) -> int:
+        return (await self.db.prefix(prefix).count()).rows
+
+    async def estimate(self, prefix: str) -> int:
+        return await self.db.prefix(prefix).estimate()
+
     async def put(self, key: str, length: int) -> None:
         await self.db.put(key, TEXT[:length])
 
