@@ -36,7 +36,11 @@ It exits with 4 if the driver is paused, or if problems remain that it cannot so
 				out := render.Messages(c, o.JSON())
 				w := &balanceWatch{admin: a, out: out, screen: cli.NewScreen(out), began: time.Now()}
 				err := env.Poll(ctx, w.look, w.show)
-				if errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil && w.status != nil {
+				timedOut := errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil
+				if timedOut && w.status == nil {
+					return o.Unreachable(fmt.Errorf("no node has reported on the driver for %s", o.Timeout))
+				}
+				if timedOut {
 					return cli.Fail(cli.ExitTimeout, "The driver continues. To wait longer, raise --timeout.",
 						"the driver had not finished after %s: %s", o.Timeout, w.progress())
 				}
