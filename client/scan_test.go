@@ -288,7 +288,8 @@ func TestReadsOfOneShardCauseNoSyncAndNoEntry(t *testing.T) {
 				t.Errorf("keys %q", got)
 			}
 		})
-		if syncs > idleSyncs || entries > idleEntries {
+		const heatEntries, heatSyncs = 1, 2 * 3 // any load makes the driver store a column of the heat map every 15 s
+		if syncs > idleSyncs+heatSyncs || entries > idleEntries+heatEntries {
 			t.Errorf("%v syncs and %v entries, but %v and %v without reads", syncs, entries, idleSyncs, idleEntries)
 		}
 	})

@@ -217,6 +217,7 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 			}
 			return total() - n
 		}
+		const heat = 1 + 2*3 // any load makes the driver store a column of the heat map every 15 s
 		idle := cost(func() {})
 		if n := cost(func() {
 			for _, req := range []*pb.ScanRequest{
@@ -228,7 +229,7 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 					c.Errorf("%v: %v", req, page)
 				}
 			}
-		}); n > idle {
+		}); n > idle+heat {
 			c.Errorf("%v syncs and entries, but %v without scans", n, idle)
 		}
 	})
