@@ -3,6 +3,7 @@ package figures
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"encoding/base64"
 	"fmt"
 	"math/rand/v2"
@@ -10,12 +11,14 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/longjob"
 	"github.com/shardd/shardd/internal/test/testutil"
 )
 
@@ -91,16 +94,21 @@ func (f importFile) load(t *testing.T, flags ...string) importCost {
 	}
 	syscall.Sync() // of earlier runs
 	cmd := exec.CommandContext(t.Context(), binaries().Shardctl, append([]string{"import", f.path, "--endpoints", c.Endpoints()}, flags...)...)
-	cmd.Env = harness.CleanEnv()
+	var out bytes.Buffer
+	cmd.Env, cmd.Stdout, cmd.Stderr = harness.CleanEnv(), &out, &out
 	cpuBefore, began := nodeCPU(), time.Now()
-	out, err := cmd.CombinedOutput()
+	testutil.Must(t, cmd.Start())
+	peakKiB := 0
+	stop := longjob.Every(t.Context(), 100*time.Millisecond, func(context.Context) { peakKiB = max(peakKiB, peakMemoryKiB(cmd.Process.Pid)) })
+	err := cmd.Wait()
 	seconds, nodes := time.Since(began).Seconds(), nodeCPU()-cpuBefore
+	stop()
 	if err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("%v: %s", err, &out)
 	}
 	own := (cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()).Seconds()
 	t.Logf("import %v of %d rows: %.1f s; CPU time %.1f s on the nodes and %.1f s in shardctl, whose peak memory is %d MiB",
-		flags, f.rows, seconds, nodes, own, cmd.ProcessState.SysUsage().(*syscall.Rusage).Maxrss>>10)
+		flags, f.rows, seconds, nodes, own, peakKiB>>10)
 
 	found := 0
 	for row, err := range c.DB().All().Scan(t.Context(), client.Parallel(2)) {
@@ -114,4 +122,12 @@ func (f importFile) load(t *testing.T, flags ...string) importCost {
 		t.Errorf("%d of %d rows are there", found, f.rows)
 	}
 	return importCost{seconds, nodes + own}
+}
+
+// peakMemoryKiB returns 0 once the process has ended. Its rusage would include the memory of this process, which has forked it.
+func peakMemoryKiB(pid int) (peak int) {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	_, rest, _ := strings.Cut(string(status), "VmHWM:")
+	_, _ = fmt.Sscan(rest, &peak)
+	return peak
 }
