@@ -19,9 +19,9 @@ func findTools(cfg featuresConfig, rows []featureRow) error {
 			return fmt.Errorf("the row %s needs the packages: run make bench-features, or select other rows with --only", row)
 		}
 		var tools []string
-		if row.through.name == "shardctl" {
+		if isShardctl := row.through.name == "shardctl"; isShardctl && row.instead == nil {
 			tools = []string{cfg.Shardctl, "etcdctl", "etcdutl"}
-		} else if row.table == archivedTable {
+		} else if isShardctl || row.table == archivedTable {
 			tools = []string{cfg.Shardctl}
 		}
 		for _, tool := range tools {
