@@ -427,10 +427,11 @@ func (l *life) reboot(i int) {
 	l.awaitRest()
 	m := l.machines.metrics(i)
 	received := m[`shardd_transport_received_bytes_total{lane="bulk"}`] + m["shardd_snapshotter_received_bytes_total"]
+	moved := m["shardd_shard_replicas_created_total"] // the driver may bring further replicas
 	snapshots := m["shardd_shard_snapshots_installed_total"]
-	l.t.Logf("  n%d missed %.2f GiB, and received %.2f GiB with %.0f Raft snapshots", l.ids[i], l.fullGiB(missed), l.fullGiB(received),
-		snapshots)
-	if received < missed || snapshots > 0 {
+	l.t.Logf("  n%d missed %.2f GiB, and received %.2f GiB with %.0f Raft snapshots and %.0f new replicas", l.ids[i], l.fullGiB(missed),
+		l.fullGiB(received), snapshots, moved)
+	if received < missed || snapshots > moved {
 		l.t.Errorf("n%d must get all that it has missed, and only from Raft logs", l.ids[i])
 	}
 	l.figures.receivedPerMissed = max(l.figures.receivedPerMissed, received/missed)
