@@ -21,7 +21,7 @@ func TestEachFeatureAndInterfaceHasItsRows(t *testing.T) {
 			t.Errorf("no interface has the feature %s", f.name)
 		}
 	}
-	for name, want := range map[string]int{"go": 53, "grpc": 45, "http": 35, "etcd": 43, "shardctl": 29, "node": 43, "python": 43} {
+	for name, want := range map[string]int{"go": 53, "grpc": 45, "http": 35, "etcd": 43, "shardctl": 30, "node": 43, "python": 43} {
 		if ofInterface[name] != want {
 			t.Errorf("%s has %d rows, want %d", name, ofInterface[name], want)
 		}
