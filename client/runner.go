@@ -75,7 +75,8 @@ func (u *runner) attempt(ctx context.Context, losses int) (done bool, err error)
 	// Nobody is made to wait for a run that will not end in time.
 	claims := u.writes && (losses >= claimAfter || u.contended) && time.Until(deadline) > u.took
 	if claims {
-		if tx.locks.claim(u.lost, claimTime+2*u.took, u.keysChange); u.keysChange {
+		tx.locks.claim(u.lost, claimTime+2*u.took, u.keysChange)
+		if u.keysChange {
 			tx.tracker.Protect = tx.locks.protect
 		}
 	}

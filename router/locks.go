@@ -289,7 +289,8 @@ func (l *Locks) First(ctx context.Context, span wire.Span, exists func(key []byt
 			if len(l.Steps) == 0 || !l.has(wire.Sub{Code: wire.OpDelete, Key: row.Key}) {
 				choices = append(choices, bytes.Clone(row.Key))
 			}
-			if rows++; rows == limit {
+			rows++
+			if rows == limit {
 				rest.Start = successor(row.Key)
 			}
 		}
@@ -350,7 +351,8 @@ func (r *Router) StepOfScan(ctx context.Context, span wire.Span, rows int, rever
 		if err != nil {
 			return nil, err
 		}
-		if n++; n < rows {
+		n++
+		if n < rows {
 			continue
 		}
 		rt, err := r.Locate(ctx, row.Key)

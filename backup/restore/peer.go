@@ -108,7 +108,8 @@ const stretchBytes = 64 << 10
 
 // noteWork adds bytes to a stretch, and yields if that completes it.
 func (s *Service) noteWork(ctx context.Context, work *stretch, bytes int) {
-	if work.bytes += bytes; work.bytes >= stretchBytes {
+	work.bytes += bytes
+	if work.bytes >= stretchBytes {
 		s.cfg.Store.Yield(ctx, s.cfg.Clock.Boot()-work.began)
 		*work = stretch{began: s.cfg.Clock.Boot()}
 	}

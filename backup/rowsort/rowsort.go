@@ -245,7 +245,8 @@ func (s *Sorter) Rows(start, end []byte, send func(blocks []byte) error) error {
 		case len(end) > 0 && bytes.Compare(row.Key, end) >= 0:
 			return false, nil
 		case bytes.Compare(row.Key, start) < 0 || s.hasExpired(row):
-			if skipped += len(row.Key) + len(row.Value); skipped >= s.runBytes { // the nodes give up a caller that is silent
+			skipped += len(row.Key) + len(row.Value)
+			if skipped >= s.runBytes { // the nodes give up a caller that is silent
 				skipped = 0
 				s.blocks.EndBlock()
 				return true, send(s.blocks.Take())

@@ -79,7 +79,8 @@ func (c *Client) importOnce(ctx context.Context, plan *sharddv1.BulkPlan, rows B
 		err = errNoProgress
 	}
 	end()
-	if sending.Wait(); sourceErr != nil {
+	sending.Wait()
+	if sourceErr != nil {
 		return sourceErr
 	}
 	return importError(at.endpoints, status.Convert(err))

@@ -65,7 +65,8 @@ func (q *Queue) Work(ctx context.Context, handle func(*client.Txn, Job) error) e
 		if err != nil || handle(tx, job) == nil {
 			return err
 		}
-		if job.Failures++; job.Failures < MaxAttempts {
+		job.Failures++
+		if job.Failures < MaxAttempts {
 			return q.add(tx, job)
 		}
 		return tx.Put(q.key("failed/"+job.ID), row.Value)

@@ -277,7 +277,8 @@ func lineLength(text []byte) (n int) {
 	for step := range slices.Chunk(text, 2<<10) {
 		line, _, _ := bytes.Cut(step, []byte("\n"))
 		line, _, _ = bytes.Cut(line, []byte("\r"))
-		if n += len(line); len(line) < len(step) {
+		n += len(line)
+		if len(line) < len(step) {
 			break
 		}
 	}
