@@ -219,10 +219,10 @@ func TestAReadOnlyCommitRefusesALaterWriteWithoutAnEarlierOne(t *testing.T) {
 		other := c.Client(t)
 		time.Sleep(time.Minute) // the nodes write nothing of their own any more
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("old")))(t)
-		tx, reconnect := beginWithout(t, c, c.Nodes()[0])
+		finish := beginWithout(t, c, c.Nodes()[0])
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("earlier")))(t)
 		succeeds(other.All().Put(t.Context(), lowKey(), []byte("later")))(t)
-		reconnect()
+		tx := finish()
 		if got := succeeds(tx.MultiGet([][]byte{lowKey(), highKey()}))(t); string(got[0].Bytes) != "later" || string(got[1].Bytes) != "old" {
 			t.Fatalf("the clocks have not put the two writes out of order: %+v", got)
 		}

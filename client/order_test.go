@@ -239,17 +239,105 @@ func TestAWriteFollowsAVersionThatIsFarAheadOrFails(t *testing.T) {
 	}
 }
 
-// beginWithout begins a transaction while its client cannot reach a node. That node keeps its floor, and so may write into the
-// transaction's past if its clock is behind.
-func beginWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node) (tx *client.Transaction, reconnect func()) {
+// clientWithout returns a client that cannot reach a node until reconnect is called.
+func clientWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node) (db *client.DB, reconnect func()) {
 	var reachable atomic.Bool
-	db := c.Client(t, client.WithDialOptions(grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+	db = c.Client(t, client.WithDialOptions(grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 		if addr == hidden.Addr() && !reachable.Load() {
 			return nil, errors.New("unreachable")
 		}
 		return c.Dial(ctx, addr)
 	})))
-	return succeeds(db.Begin(t.Context()))(t), func() { reachable.Store(true) }
+	return db, func() { reachable.Store(true) }
+}
+
+// beginWithout starts a Begin that has its version, and waits for a node. Until finish is called, that node writes into the
+// transaction's past if its clock is behind.
+func beginWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node) (finish func() *client.Transaction) {
+	db, reconnect := clientWithout(t, c, hidden)
+	begun := make(chan *client.Transaction, 1)
+	go func() {
+		defer close(begun)
+		begun <- succeeds(db.Begin(t.Context()))(t)
+	}()
+	synctest.Sleep(maxSkew / 9)
+	return func() *client.Transaction {
+		reconnect()
+		return <-begun
+	}
+}
+
+// startOrders starts a cluster in which n1 leads the orders, and has just been elected. So its versions are seconds ahead of those of
+// n2, which leads the payments.
+func startOrders(t *testing.T) (c *clienttest.Cluster, put func(key string)) {
+	c = clienttest.Start(t, splitAt("b", "p"))
+	put = func(key string) { succeeds(c.Client(t).All().Put(t.Context(), []byte(key), nil))(t) } // no two share a client
+	put("a")
+	c.TransferLeader(t, []byte("a"), c.Nodes()[2])
+	c.TransferLeader(t, []byte("order"), c.Nodes()[2])
+	c.TransferLeader(t, []byte("payment"), c.Nodes()[1])
+	time.Sleep(10 * time.Second)
+	keysIn(t, c.Client(t).All().Scan(t.Context())) // only a cluster with readers has ceilings
+	time.Sleep(time.Second)
+	c.TransferLeader(t, []byte("order"), c.Nodes()[0])
+	put("other")
+	return c, put
+}
+
+func TestAReaderHasNoLaterWriteOfALeaderThatItCouldNotReach(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, put := startOrders(t)
+		db, reconnect := clientWithout(t, c, c.Nodes()[1])
+		tx := succeeds(db.Begin(t.Context()))(t)
+		defer tx.Rollback()
+		put("order")
+		put("payment")
+		reconnect()
+		succeeds(tx.Get([]byte("other")))(t)
+		if row, err := tx.Get([]byte("payment")); !errors.Is(err, client.ErrUnavailable) {
+			t.Errorf("the payment at %d is read at %d: %v", row.Version, tx.ReadVersion(), err)
+		}
+	})
+}
+
+func TestAReaderHasNoLaterWriteOfALeaderThatWasCutOff(t *testing.T) {
+	for _, cut := range []time.Duration{300 * time.Millisecond, time.Minute} { // the leader returns before or after an election
+		for name, begin := range readersOfOneState() {
+			synctest.Test(t, func(t *testing.T) {
+				c, put := startOrders(t)
+				db := c.Client(t)
+				put("a2")
+				put("a3")
+				keysIn(t, db.All().Scan(t.Context())) // the client has a stream to each leader
+				c.Isolate(c.Nodes()[1])
+				heal := time.AfterFunc(cut, c.Heal)
+				rest := begin(t, c, db)
+				heal.Stop()
+				c.Heal()
+				put("order")
+				put("payment")
+				if keys := rest(); slices.Contains(keys, "payment") || !slices.Contains(keys, "other") {
+					t.Errorf("after a cut of %s, %s has %q", cut, name, keys)
+				}
+			})
+		}
+	}
+}
+
+func TestBeginWaitsForACrashedNodeOnlyUntilItsShardsHaveLeaders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startOrders(t)
+		db := c.Client(t)
+		c.Nodes()[1].Crash(t)
+		for _, most := range []time.Duration{2 * time.Second, 200 * time.Millisecond} {
+			began := time.Now()
+			tx := succeeds(db.Begin(t.Context()))(t)
+			if took, keys := time.Since(began), keysIn(t, tx.Scan(db.All())); took > most || len(keys) != 2 {
+				t.Errorf("Begin takes %s instead of %s, and has %q", took, most, keys)
+			}
+			tx.Rollback()
+		}
+	})
 }
 
 func TestAllReadersTreatExpiryAlike(t *testing.T) {

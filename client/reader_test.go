@@ -144,11 +144,11 @@ func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
 			time.Sleep(time.Minute) // the nodes write nothing of their own any more
 			succeeds(db.All().Put(t.Context(), other, []byte("old")))(t)
 			succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t)
-			tx, reconnect := beginWithout(t, c, c.Nodes()[1])
+			finish := beginWithout(t, c, c.Nodes()[1])
 			c.SetPeerLatency(10 * time.Millisecond)
 			earlier := succeeds(first.All().Batch(t.Context(), client.NewBatch().Put(lowKey(), nil).Put(highKey(), nil)))(t)
 			later := succeeds(second.All().Put(t.Context(), other, []byte("later")))(t)
-			reconnect()
+			tx := finish()
 			if version := tx.ReadVersion(); later > version || earlier <= version {
 				t.Fatalf("the writes at %d and %d are not out of order around %d", earlier, later, version)
 			}

@@ -23,6 +23,7 @@ import (
 //
 // A scan cannot take rows back, so one that may reach a second shard has to choose its version before it returns any row. Most callers
 // that could continue such a scan take only its first page. That page is therefore read tentatively, and confirmed before the second.
+// Only nodes of 0.7.0 make that confirmation necessary, because they sync no ceiling for a reader (T24).
 
 // ScanOneState is Scan with all rows from one state, which includes every write that was acknowledged before the iteration began. With
 // Latest or MaxAge it is the same as Scan. It may also fail with ErrHistoryLost.

@@ -18,12 +18,17 @@ import (
 // How the nodes learn that a reader goes on, and that it has ended (docs/design/reads.md). Failures of these requests
 // are ignored. They show when a read needs the old rows.
 
-// KeepersOf returns the nodes to pass to KeepReader for a reader of some spans that begins now. It is nil in a small cluster.
-func (r *Router) KeepersOf(ctx context.Context, spans wire.Spans) []base.StoreID {
-	if n := len(r.members()); n > 0 && n <= fewNodes {
-		return nil
+// KeepersOf returns the nodes to pass to KeepReader for a reader that begins now. It is nil in a small cluster, unless a token lists
+// the Unraised nodes after it, which a node of 0.7.0 would take for the only keepers.
+func (r *Router) KeepersOf(ctx context.Context, s *State) []base.StoreID {
+	all := r.members()
+	switch {
+	case len(all) == 0 || len(all) > fewNodes:
+		return r.nodesOf(ctx, wire.Spans{s.Span})
+	case len(s.Unraised) > 0:
+		return slices.Sorted(slices.Values(all))
 	}
-	return r.nodesOf(ctx, spans)
+	return nil
 }
 
 // KeepReader sends one renewal of a reader, and does not wait for the responses. It is for a reader that has no process of its own to
@@ -86,7 +91,7 @@ func (r *Router) renew(nodes []base.StoreID, kind wire.Renewal, version func() u
 // wait long in the queue of a busy node, and the caller renews the State only once it has that page.
 func (r *Router) keepFirstPage(ctx context.Context, s *State) (stop func()) {
 	version := s.Version
-	return r.renew(r.KeepersOf(ctx, wire.Spans{s.Span}), wire.Renewal{BestEffort: true}, func() uint64 { return version }).stop
+	return r.renew(r.KeepersOf(ctx, s), wire.Renewal{BestEffort: true}, func() uint64 { return version }).stop
 }
 
 func (k *renewer) send() {

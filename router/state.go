@@ -28,6 +28,8 @@ type State struct {
 	// Missing is a node that has not contributed to the version, or 0. Silent covers such shards.
 	Missing base.StoreID
 	Silent  wire.Spans
+	// Unraised are nodes whose floors may be below the version. A Silent shard, or one of Missing alone, may then have later writes (T24).
+	Unraised []base.StoreID
 	// Unconfirmed is the first page of a scan, if it has Rows. Nothing else may be read in the State before Router.Confirm.
 	// The State then has no Silent shards.
 	Unconfirmed Read
@@ -92,13 +94,14 @@ func (w when) dropExpired(p *page, wanted bool) {
 }
 
 // check fails if a State may lack an acknowledged write of the keys from key up to end, unless the result of their read is still the
-// present one. end is nil for one key. It also fails if the result is the first sign of a standby, as when the one node that knows of
-// it has given no timestamp.
+// present one. end is nil for one key. It also fails if the State may have a later write, or if the result is the first sign of a
+// standby, as when the one node that knows of it has given no timestamp.
 func (r *Router) check(s *State, key, end []byte, lag wire.Lag, flags uint8) error {
 	if isStandby(flags) && !s.Standby {
 		return fmt.Errorf("%w: the read began before it knew that the cluster is a standby", ErrHistoryLost)
 	}
-	if lag != 0 || (s.Missing == 0 && len(s.Silent) == 0) {
+	present, complete := lag != 0, s.Missing == 0 && len(s.Silent) == 0
+	if complete || present && len(s.Unraised) == 0 {
 		return nil
 	}
 	keys := wire.SpanOf(key)
@@ -107,7 +110,9 @@ func (r *Router) check(s *State, key, end []byte, lag wire.Lag, flags uint8) err
 	}
 	e := r.cache.at(key)
 	otherVoter := func(rep base.ReplicaDesc) bool { return rep.Role != base.RoleLearner && rep.Store != s.Missing }
-	if e != nil && slices.ContainsFunc(e.desc.Replicas, otherVoter) && !s.Silent.Meets(wire.Spans{keys}) {
+	responded := e != nil && slices.ContainsFunc(e.desc.Replicas, otherVoter) && !s.Silent.Meets(wire.Spans{keys})
+	raised := e != nil && !s.dependsOnUnraised(e.desc)
+	if responded || present && raised {
 		return nil
 	}
 	return &Error{Op: wire.OpGet, Key: key, Kind: ErrUnavailable, Reason: errors.New("the shard did not respond when the transaction began")}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"math"
-	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -22,10 +21,7 @@ import (
 //     before it responds, stays in one shard, or confirms its reads at the end.
 //
 // The first two also tell the lowest floor of the shards: they give later writes higher versions than that. finish then applies the
-// rules. On a standby, the version must lie between two steps. And no shard may be left with a floor below it (T24).
-//
-// Suppose that n1 has just been elected, so its versions run ahead of the clocks, and a scan takes the version 104 from it. If n2 kept
-// its floor of 100, a program could store an order on n1 at 105, and then its payment on n2 at 101. The scan would have only the payment.
+// rules. On a standby, the version must lie between two steps. And no shard may be left with a floor below it (floors.go).
 
 const (
 	// fewNodes is the size of a cluster up to which all nodes are asked, whatever the range.
@@ -52,6 +48,8 @@ type Need struct {
 	Exact bool
 	// Version is that of another reader's Shareable State, or 0. Both readers then have the same rows, and the other fields are ignored.
 	Version uint64
+	// Validated is for a transaction whose commit checks the reads, so that later writes need not stay out of the State.
+	Validated bool
 
 	askLeader bool // takes the version of keys in one shard from its leader alone, whose own timestamp needs no ceiling
 }
@@ -65,6 +63,8 @@ type choice struct {
 	began   time.Time
 	nodes   []base.StoreID // that may lead the spans, and have their history; see nodesToAsk
 	floor   uint64         // all later writes of the spans get higher versions
+	leaders []base.StoreID // that the nodes have last listed
+	probed  bool           // the version is from probes
 	visible uint64         // the lowest wire.NodeTime.Visible, if all nodes have responded
 }
 
@@ -83,7 +83,10 @@ func (r *Router) FindState(ctx context.Context, span wire.Span, need Need) (Stat
 func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choice, error) {
 	if version := need.Version; version != 0 {
 		c, err := r.choose(ctx, spans, Need{}) // a node with a slow clock needs to know who can confirm the version
-		c.Version, c.Due, c.earlier, c.Missing, c.Silent = version, min(c.Due, dueOf(version)), wire.NoChange, 0, nil
+		c.Version, c.Due, c.earlier = version, min(c.Due, dueOf(version)), wire.NoChange
+		if len(c.Unraised) == 0 {
+			c.Missing, c.Silent = 0, nil
+		}
 		return c, err
 	}
 	c := r.newChoice(spans)
@@ -104,11 +107,8 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 			err = nil
 		}
 	}
-	if e, ok := errors.AsType[*Error](err); ok {
-		e.Key = c.Span.Start // the caller may have no right to know where a shard begins
-	}
 	if err != nil {
-		return c, err
+		return c, c.hideBoundary(err)
 	}
 	if need.Confirmable {
 		c.findEarlier(ctx)
@@ -129,19 +129,18 @@ func (c *choice) finish(ctx context.Context) error {
 	if err := c.avoidStep(ctx); err != nil {
 		return err
 	}
-	if c.Version > c.floor {
-		c.raiseFloors(ctx)
+	if c.Version > c.floor && !c.need.Validated {
+		return c.hideBoundary(c.raiseFloors(ctx))
 	}
 	return nil
 }
 
-// raiseFloors has all nodes give higher versions to their later writes (T24). It gives a silent node up once its clock has passed the
-// version, or else after a time that outlasts its leases. Those who elect its successors pass their floors on.
-func (c *choice) raiseFloors(ctx context.Context) nodeTimes {
-	op := wire.Renewal{Reader: rand.Uint64() | 1, Version: c.Version, End: true}.Op() // it keeps no history
-	op.Issuer = c.Issuer
-	ahead := wire.TimeOf(max(c.Version, c.Due)).Sub(wire.TimeOf(c.Due))
-	return c.askNodes(ctx, op, max(min(ahead+precision, optionalWaitTimeout)-time.Since(c.began), silenceGrace))
+// hideBoundary removes the key from an error, because the caller may have no right to know where a shard begins.
+func (c *choice) hideBoundary(err error) error {
+	if e, ok := errors.AsType[*Error](err); ok {
+		e.Key = c.Span.Start
+	}
+	return err
 }
 
 func (c *choice) nodesToAsk(ctx context.Context) []base.StoreID {
@@ -169,7 +168,7 @@ func (c *choice) fromNodes(ctx context.Context) bool {
 		c.nodes = nil
 		return false
 	}
-	c.Silent = nil // of probes that have failed
+	c.probed, c.Silent = false, nil // probes may have failed
 	c.takeTimes(t)
 	if len(t.missing) == 1 {
 		c.Missing = t.missing[0]
@@ -189,10 +188,11 @@ type nodeTimes struct {
 	floor   uint64 // the lowest
 	standby bool
 	missing []base.StoreID // if there are any, floor and Visible are 0
+	leaders []base.StoreID // see wire.LeadersOf
 }
 
 // askNodes sends a request of the mode Timestamp to the nodes. It waits for the last ones at least for grace, and not at all for one that
-// has been silent a moment ago.
+// has been silent a moment ago, unless it is known to lead.
 func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) nodeTimes {
 	type response struct {
 		outcome
@@ -201,7 +201,7 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 	nodes, raises := c.nodesToAsk(ctx), op.At != 0
 	all := nodeTimes{Wall: math.MaxUint64, Visible: math.MaxUint64, floor: math.MaxUint64, missing: slices.Clone(nodes)}
 	began, responses, pending := time.Now(), make(chan response, len(nodes)), 0
-	skipped := slices.IndexFunc(nodes, c.r.shunned.has)
+	skipped := slices.IndexFunc(nodes, func(n base.StoreID) bool { return c.r.shunned.has(n) && !slices.Contains(c.leaders, n) })
 	for i, node := range nodes {
 		if i != skipped || len(nodes) == 1 {
 			pending++
@@ -223,7 +223,7 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 			pending, all.missing = 0, nodes // the probes or the first read report it
 		case <-silence.C:
 			waited, one := time.Since(began), len(all.missing) == 1
-			if !one && !raises && waited < optionalWaitTimeout && c.r.hasShards(ctx, c.spans, int(waited/waitPerProbe)) {
+			if !one && waited < optionalWaitTimeout && c.r.hasShards(ctx, c.spans, int(waited/waitPerProbe)) {
 				silence.Reset(silenceGrace)
 				continue
 			}
@@ -251,6 +251,7 @@ func (all *nodeTimes) add(node base.StoreID, op *wire.Op, resp *wire.Response) b
 	all.Logged, all.LastPeer = max(all.Logged, t.Logged), max(all.LastPeer, t.LastPeer)
 	all.Wall, all.Visible = min(all.Wall, t.Wall), min(all.Visible, t.Visible)
 	all.floor, all.standby = min(all.floor, t.FloorAfter(op)), all.standby || isStandby(resp.Flags)
+	all.leaders = append(all.leaders, wire.LeadersOf(resp)...)
 	all.missing = slices.DeleteFunc(all.missing, func(n base.StoreID) bool { return n == node })
 	return true
 }
@@ -278,14 +279,14 @@ func (r *Router) askTime(ctx context.Context, node base.StoreID, op wire.Op, don
 // would vouch for none of the recent ones. So a round between the two raises the floors of all nodes.
 func (c *choice) findEarlier(ctx context.Context) {
 	c.Version = max(c.Version, 1)
-	visible := c.visible
+	visible, raise := c.visible, c.raiseOp(wire.Renewal{})
 	if visible != 0 && wire.TimeOf(c.Version).Sub(wire.TimeOf(c.Due)) > precision {
-		visible = c.raiseFloors(ctx).Visible
+		visible = c.askNodes(ctx, raise, silenceGrace).Visible
 	}
 	if visible == 0 {
 		return
 	}
-	if last := c.raiseFloors(ctx); last.Visible != 0 {
+	if last := c.askNodes(ctx, raise, silenceGrace); last.Visible != 0 {
 		c.takeTimes(last)
 		c.earlier = visible
 	}
@@ -304,6 +305,7 @@ func (c *choice) fromLeader(ctx context.Context) error {
 // fromProbes takes the version from the leaders of the spans. With wholeNodes, it also includes what they have logged in other shards.
 func (c *choice) fromProbes(ctx context.Context, wholeNodes bool) (err error) {
 	probe := wire.ProbeOp(c.need.Shareable) // such a version follows the clocks
+	c.probed = true
 	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, optionalWaitTimeout, func(resp *wire.Response) { c.takeProbe(resp, wholeNodes) })
 	if len(c.Silent) > 0 {
 		c.floor = 0

@@ -22,7 +22,9 @@ type timestamps struct {
 	silent      []base.StoreID
 	silentShard base.ShardID
 	lastPeer    base.StoreID
-	due, floor  uint64 // of probes
+	due, floor  uint64       // of probes
+	leader      base.StoreID // which the nodes follow until failover
+	failover    time.Time
 
 	asked, probes, raised atomic.Int64
 }
@@ -30,6 +32,13 @@ type timestamps struct {
 func raisesOnly(op *wire.Op) bool {
 	renewal, _ := wire.RenewalOf(op)
 	return renewal.End
+}
+
+func (s *timestamps) leaders(op *wire.Op) []base.StoreID {
+	if renewal, _ := wire.RenewalOf(op); renewal.ListsLeaders && time.Now().Before(s.failover) {
+		return []base.StoreID{s.leader}
+	}
+	return nil
 }
 
 func (s *timestamps) Members() (ids []base.StoreID) {
@@ -46,7 +55,7 @@ func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done 
 		return
 	case op.Past == wire.Timestamp && raisesOnly(op):
 		s.raised.Add(1)
-		resp.Payload = wire.NodeTime{Trusted: op.At}.Encode()
+		resp.Payload = wire.NodeTime{Trusted: op.At}.Encode(s.leaders(op)...)
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
 		resp.Payload = wire.NodeTime{Logged: 10 * uint64(to), Trusted: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
@@ -142,6 +151,37 @@ func TestLateNodesCauseNoProbesOfManyShards(t *testing.T) {
 	})
 }
 
+func TestAChoiceOfManyShardsWaitsForAFailoverAndProbesOnlyIfNoneComes(t *testing.T) {
+	splits := make([]int, 3000)
+	for i := range splits {
+		splits[i] = i + 1
+	}
+	for _, leader := range []base.StoreID{4, 0} {
+		for failover, probes := range map[time.Duration]int64{time.Second: 0, time.Hour: 3001} {
+			synctest.Test(t, func(t *testing.T) {
+				began := time.Now()
+				s := &timestamps{world: newWorld(0, splits...), nodes: 4, silent: []base.StoreID{4}, leader: leader, failover: began.Add(failover)}
+				testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{}))(t)
+				if took := time.Since(began); s.probes.Load() != probes || took < time.Second || took > 5*time.Second {
+					t.Errorf("following %s for %s: %d probes after %s", leader, failover, s.probes.Load(), took)
+				}
+			})
+		}
+	}
+}
+
+func TestAReaderThatMayNotProbeWaitsForAFailover(t *testing.T) {
+	for failover, want := range map[time.Duration]error{time.Second: nil, time.Hour: ErrUnavailable} {
+		synctest.Test(t, func(t *testing.T) {
+			s := &refusing{timestamps{world: newWorld(0, 1), nodes: 4, silent: []base.StoreID{4}, leader: 4}, wire.FlagDenied}
+			s.failover = time.Now().Add(failover)
+			if _, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{}); !errors.Is(err, want) {
+				t.Errorf("a failover after %s: %v, want %v", failover, err, want)
+			}
+		})
+	}
+}
+
 // elected is a cluster in which node 1 has just written above the ceiling. The other nodes have no replica of that shard.
 type elected struct {
 	timestamps
@@ -226,8 +266,8 @@ func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s := &timestamps{world: newWorld(0), nodes: 3, due: due, floor: floor}
 			testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{Shareable: true}))(t)
-			if got := s.raised.Load(); (got > 0) != raises {
-				t.Errorf("with the floor %d, %d nodes have raised theirs", floor, got)
+			if got := s.probes.Load(); (got > 1) != raises {
+				t.Errorf("with the floor %d, the shard has got %d probes", floor, got)
 			}
 		})
 	}

@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -44,10 +46,52 @@ type ceiling struct {
 	asked  atomic.Uint64 // the highest version that was read since the last renewal; 0 if none was
 	wanted atomic.Uint64 // by this store; 0 without demand
 
+	mu      sync.Mutex
+	waiters []ceilingWaiter
+
 	// Only poll uses these.
 	askedBefore    uint64        // what the last renewal took from asked
 	renewAt, until time.Duration // of the next renewal, and the end of the demand
 	written, told  uint64        // the ceilings that were last handed to the engine and to the Monitor
+}
+
+type ceilingWaiter struct {
+	version uint64
+	timeout *time.Timer // whoever stops it calls done
+	done    waiterFunc
+}
+
+// await calls done with OK once the store has synced a ceiling of at least version (T24).
+func (c *ceiling) await(version uint64, done waiterFunc) {
+	stalled := textResponse(wire.Unavailable, "syncs to the store's disk have stalled")
+	if c.store.stalled.Load() {
+		done(stalled)
+		return
+	}
+	c.ask(version)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.waiters = append(c.waiters, ceilingWaiter{version, time.AfterFunc(indexTimeout, func() { done(stalled) }), done})
+	ctxutil.Poke(c.wake)
+}
+
+// release completes the waiters that the synced ceiling covers, and returns the highest version of the others.
+func (c *ceiling) release() (needed uint64) {
+	var covered []waiterFunc
+	c.mu.Lock()
+	c.waiters = slices.DeleteFunc(c.waiters, func(w ceilingWaiter) bool {
+		if w.version > c.told {
+			needed = max(needed, w.version)
+		} else if w.timeout.Stop() {
+			covered = append(covered, w.done)
+		}
+		return w.version <= c.told
+	})
+	c.mu.Unlock()
+	for _, done := range covered {
+		done(wire.Response{})
+	}
+	return needed
 }
 
 // recordedCeiling returns the ceiling that this store has synced.
@@ -89,7 +133,7 @@ func (c *ceiling) poll() (worked bool) {
 	}
 	c.told = s.recordedCeiling()
 	s.live.SetCeiling(c.told, c.wanted.Load())
-	next := max(c.wanted.Load(), s.live.WantedCeiling())
+	next := max(c.wanted.Load(), s.live.WantedCeiling(), c.release())
 	if next <= max(c.written, c.told) {
 		return false
 	}

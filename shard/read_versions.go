@@ -38,13 +38,17 @@ func (s *Store) timestamp(op *wire.Op) wire.Response {
 	}
 	var resp wire.Response
 	shared := &s.locks.shared
-	if renewal, renews := wire.RenewalOf(op); renews {
+	renewal, renews := wire.RenewalOf(op)
+	if renews {
 		t.Logged = shared.Logged()
 		if renewal.Version <= t.Trusted {
 			s.feeds.log.Renew(renewal)
 			shared.RaiseFloor(renewal.Version)
 		} else if op.Issuer != 0 {
 			return isolation.NeedsEntry(op.Began) // awaitExpiry asks the issuer
+		}
+		if renewal.Durable && renewal.Version > t.Ceiling && s.live != nil {
+			return isolation.NeedsEntry(op.Began) // awaitExpiry waits for the ceiling
 		}
 	} else {
 		t.Logged = s.feeds.log.Begin(shared.Logged)
@@ -56,13 +60,35 @@ func (s *Store) timestamp(op *wire.Op) wire.Response {
 	}
 	// A restart forgets the floor. The next process writes above its clock, its ceiling, and the floors of those who elect it.
 	t.Visible = shared.Visible(max(max(t.Wall, 1)-1, min(shared.Floor(), t.Ceiling)))
-	resp.Payload = t.Encode()
+	var leaders []base.StoreID
+	if renewal.ListsLeaders {
+		leaders = s.leaders()
+	}
+	resp.Payload = t.Encode(leaders...)
 	return resp
+}
+
+// leaders returns the stores that the replicas follow, and 0 if one knows no leader. A replica forgets its leader before it votes. So
+// after a floor was raised, each vote either shows here or carries that floor (T24).
+func (s *Store) leaders() (stores []base.StoreID) {
+	for _, r := range s.replicas.unordered() {
+		l := *r.lead.Load()
+		if l.leader == 0 {
+			l.store = 0 // and not the target of a transfer
+		}
+		if !slices.Contains(stores, l.store) {
+			stores = append(stores, l.store)
+		}
+	}
+	return stores
 }
 
 // probe answers a wire.PastProbe.
 func (s *Store) probe(r *replica, op *wire.Op) wire.Response {
 	epoch := r.desc.Load().Epoch.Version
+	if op.At > 1 {
+		return s.raiseShardFloor(r, op, epoch)
+	}
 	p, refusal, ok := r.isolation.Probe(op)
 	if resp, serves := r.checkView(op, epoch, nil); !serves {
 		return resp
@@ -75,6 +101,16 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Response {
 	}
 	p.Logged = max(s.feeds.log.Begin(s.locks.shared.Logged), 1)
 	return wire.Response{Flags: r.standbyFlag(op), Arg: uint64(s.cfg.Store), Payload: p.Encode()}
+}
+
+// raiseShardFloor answers a wire.RaisingProbeOp.
+func (s *Store) raiseShardFloor(r *replica, op *wire.Op, epoch uint64) wire.Response {
+	raised := s.Trusts(op.At) && r.isolation.Fix(op.Span(), op.At)
+	resp, serves := r.checkView(op, epoch, nil)
+	if serves && !raised {
+		return isolation.NeedsEntry(op.Began)
+	}
+	return resp
 }
 
 // RaiseFloor gives all later writes of the store higher versions than one that a node has given out (T25).

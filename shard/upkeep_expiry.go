@@ -124,8 +124,8 @@ func (s *Store) awaitExpiry(op *wire.Op, due *wire.Response, req ReadRequest) {
 	switch {
 	case len(due.Payload) == 0 && !s.Trusts(op.At):
 		s.confirmVersion(op, done)
-	case op.Past == wire.Timestamp: // the store has come to trust its version
-		done(wire.Response{})
+	case op.Past == wire.Timestamp:
+		s.ceiling.await(op.At, done)
 	case r == nil:
 		done(s.absentFor(op))
 	case len(due.Payload) == 0:

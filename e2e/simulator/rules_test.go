@@ -194,7 +194,7 @@ func removedRules() []removedRule {
 			code: "T24", inSkews: true,
 			what: "A reader responds although the floors of some nodes are below its version.",
 			edits: []edit{
-				{"router/version.go", "if c.Version > c.floor {", "if false {"},
+				{"router/version.go", "if c.Version > c.floor &&", "if false &&"},
 			},
 		},
 		{

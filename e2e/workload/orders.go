@@ -26,8 +26,8 @@ type Orders struct {
 	Prefixes []string
 	// Writer is a client that nobody else uses.
 	Writer *client.DB
-	// AllReachable reports whether every node has been running and within reach all the time so far. T24 promises nothing about a node
-	// that a reader has given up, and a client does not learn which readers have done so.
+	// AllReachable reports whether every node has been running and within reach all the time so far. Only then can a node that is far
+	// behind be sure to confirm the version of an order.
 	AllReachable func() bool
 }
 
@@ -71,7 +71,7 @@ func (o *Orders) writePair(c *txnClient, pair int) bool {
 		key := o.key(pair+i, infix, pair)
 		outcome := c.write("orders: put", func(ctx context.Context) error {
 			version, err := c.db.All().Put(ctx, []byte(key), fmt.Append(nil, c.turn))
-			if err == nil && version <= last && o.AllReachable() { // a node far behind needs the order's node to confirm its version
+			if err == nil && version <= last && o.AllReachable() {
 				return fmt.Errorf("%s has got version %d, after its order had got %d", key, version, last)
 			}
 			last = version
@@ -97,7 +97,7 @@ func (o *Orders) audit(c *txnClient) {
 			return err
 		}
 		for _, key := range late {
-			if rows[key] == value && o.AllReachable() {
+			if rows[key] == value {
 				return fmt.Errorf("the state has %s, which was sent after the first response", key)
 			}
 		}

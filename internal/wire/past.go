@@ -123,26 +123,39 @@ type NodeTime struct {
 	Visible uint64
 }
 
-// Encode returns the payload.
-func (t NodeTime) Encode() []byte {
-	b := binary.BigEndian.AppendUint64(make([]byte, 0, 48), t.Logged)
+const nodeTimeSize = 48
+
+// Encode returns the payload. The leaders are for LeadersOf.
+func (t NodeTime) Encode(leaders ...base.StoreID) []byte {
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, nodeTimeSize), t.Logged)
 	b = binary.BigEndian.AppendUint64(b, t.Trusted)
 	b = binary.BigEndian.AppendUint64(b, t.Wall)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.LastPeer))
 	b = binary.BigEndian.AppendUint64(b, t.Ceiling)
-	return binary.BigEndian.AppendUint64(b, t.Visible)
+	b = binary.BigEndian.AppendUint64(b, t.Visible)
+	for _, node := range leaders {
+		b = binary.AppendUvarint(b, uint64(node))
+	}
+	return b
 }
 
-// FloorAfter returns a version above which the node writes once it has responded to op.
+// LeadersOf returns the nodes that a response with a NodeTime names as the leaders of its node's replicas. 0 stands for any node.
+func LeadersOf(resp *Response) (leaders []base.StoreID) {
+	for in := (Reader{Rest: resp.Payload[nodeTimeSize:]}); len(in.Rest) > 0 && in.Err == nil; {
+		leaders = append(leaders, base.StoreID(in.Uvarint()))
+	}
+	return leaders
+}
+
+// FloorAfter returns a version above which the node writes once it has responded to op, also after a restart.
 func (t NodeTime) FloorAfter(op *Op) uint64 {
 	floor := max(t.Wall, 1) - 1
 	if op.At == 0 {
-		return max(floor, t.Logged)
+		floor = max(floor, t.Logged)
+	} else if op.At <= t.Trusted {
+		floor = max(floor, op.At)
 	}
-	if op.At <= t.Trusted {
-		return max(floor, op.At)
-	}
-	return floor
+	return min(floor, t.Ceiling)
 }
 
 // NodeTimeOf decodes a response. ok is false if it is a refusal.
@@ -175,6 +188,12 @@ func ProbeOp(withFloor bool) Op {
 		op.At = 1
 	}
 	return op
+}
+
+// RaisingProbeOp returns a request of the mode PastProbe without its range, which only gives the later writes of the shard versions
+// above one. It waits for no lock, and its response has no payload.
+func RaisingProbeOp(version uint64, issuer uint32) Op {
+	return Op{Code: OpScan, Past: PastProbe, At: max(version, 2), Issuer: issuer}
 }
 
 // ReadSlack is by how much a reader may raise a version that a node has given it. Nodes trust such a version too.

@@ -41,24 +41,24 @@ type Renewal struct {
 	BestEffort bool
 	// Paged says that the reader is a scan that has come back for a further page.
 	Paged bool
+	// Durable delays the response until the node has synced a ceiling of at least Version.
+	Durable bool
+	// ListsLeaders asks for what LeadersOf returns.
+	ListsLeaders bool
 }
 
-const renewalEnds, renewalBorrowed, renewalBestEffort, renewalPaged = 1, 2, 4, 8
+// flags returns the fields in the order of their bits.
+func (r *Renewal) flags() [6]*bool {
+	return [...]*bool{&r.End, &r.Borrowed, &r.BestEffort, &r.Paged, &r.Durable, &r.ListsLeaders}
+}
 
 // Op returns the request.
 func (r Renewal) Op() Op {
 	op, flags := TimestampOp(), byte(0)
-	if r.End {
-		flags |= renewalEnds
-	}
-	if r.Borrowed {
-		flags |= renewalBorrowed
-	}
-	if r.BestEffort {
-		flags |= renewalBestEffort
-	}
-	if r.Paged {
-		flags |= renewalPaged
+	for bit, set := range r.flags() {
+		if *set {
+			flags |= 1 << bit
+		}
 	}
 	op.Key = append(binary.BigEndian.AppendUint64(op.Key, r.Reader), flags)
 	op.Key, op.At = append(op.Key, r.Owner[:min(len(r.Owner), maxOwnerBytes)]...), r.Version
@@ -71,8 +71,9 @@ func RenewalOf(op *Op) (r Renewal, ok bool) {
 	if ok = op.Past == Timestamp && op.At != 0 && len(op.Key) >= ownerAt; ok {
 		r.Version = op.At
 		r.Reader, r.Owner = binary.BigEndian.Uint64(op.Key[readerAt:]), string(op.Key[ownerAt:])
-		r.End, r.Borrowed = op.Key[flagsAt]&renewalEnds != 0, op.Key[flagsAt]&renewalBorrowed != 0
-		r.BestEffort, r.Paged = op.Key[flagsAt]&renewalBestEffort != 0, op.Key[flagsAt]&renewalPaged != 0
+		for bit, set := range r.flags() {
+			*set = op.Key[flagsAt]>>bit&1 != 0
+		}
 	}
 	return r, ok
 }

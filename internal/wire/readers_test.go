@@ -9,6 +9,7 @@ func TestARenewalRoundTrips(t *testing.T) {
 	for _, want := range []Renewal{
 		{Reader: 7, Version: 9, Owner: "ada", Borrowed: true}, {Reader: 1 << 63, Version: 1, End: true},
 		{Reader: 1, Version: 1, BestEffort: true}, {Reader: 1, Version: 1, Paged: true},
+		{Reader: 1, Version: 1, Durable: true}, {Reader: 1, Version: 1, ListsLeaders: true},
 	} {
 		sent, op := want.Op(), Op{}
 		if _, _, err := DecodeOp(sent.Append(nil), &op); err != nil || op.Validate() != nil {

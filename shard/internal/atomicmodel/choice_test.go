@@ -28,10 +28,11 @@ type nodeTimes struct {
 	logged                int // the highest
 	floor, visible, clock int // the lowest; floor and visible are 0 if a node is missing
 	missing               int
+	leaders               []*node // as the nodes have listed them
 }
 
-// askNodes has each node raise its floor to a version, or to its own timestamp if that is 0.
-func (c *choice) askNodes(version int) nodeTimes {
+// askNodes has each node raise its floor to a version, or to its own timestamp if that is 0. With durable, it also raises its ceiling.
+func (c *choice) askNodes(version int, durable bool) nodeTimes {
 	w := c.w
 	t := nodeTimes{floor: math.MaxInt, visible: math.MaxInt, clock: math.MaxInt}
 	c.nodes = map[*node]int{}
@@ -48,6 +49,15 @@ func (c *choice) askNodes(version int) nodeTimes {
 		}
 		if version != 0 || w.has(t24Own) {
 			n.floor = max(n.floor, floor)
+		}
+		if durable {
+			n.ceiling = max(n.ceiling, version)
+		}
+		if w.has(t24Restart) {
+			t.floor = min(t.floor, n.ceiling)
+		}
+		for _, s := range w.shards {
+			t.leaders = append(t.leaders, s.leader.node)
 		}
 		t.logged, t.clock = max(t.logged, n.timestamp), min(t.clock, n.clock(w))
 		t.floor, t.visible = min(t.floor, max(floor, n.clock(w)-1)), min(t.visible, n.visible(w))
@@ -78,7 +88,7 @@ func (c *choice) take(t nodeTimes) {
 
 // fromNodes reports whether enough nodes have responded.
 func (c *choice) fromNodes() bool {
-	t := c.askNodes(0)
+	t := c.askNodes(0, false)
 	if t.missing > 1 {
 		return false
 	}
@@ -140,15 +150,39 @@ func (c *choice) find() bool {
 	return c.fromNodes() || c.fromProbes(true)
 }
 
-// finish leaves no floor below the version. The reader responds next.
-func (c *choice) finish() {
-	if c.version > c.floor && c.w.has(t24Round) {
-		c.w.seen["round that raises floors"]++
-		c.askNodes(c.version)
-	} else {
-		c.w.seen["no further round"]++
+// finish leaves no floor below the version, and reports whether that has succeeded. The reader responds next.
+func (c *choice) finish() bool {
+	w := c.w
+	if c.version <= c.floor || !w.has(t24Round) {
+		w.seen["no further round"]++
+	} else if !c.raiseFloors() {
+		return false
 	}
-	c.w.oracle.responded(c.promise)
+	w.oracle.responded(promise{keys: c.keys, version: c.version})
+	return true
+}
+
+// raiseFloors asks the nodes, and then the leaders if one that has not responded may lead.
+func (c *choice) raiseFloors() bool {
+	w := c.w
+	w.seen["round that raises floors"]++
+	t := c.askNodes(c.version, w.has(t24Sync))
+	followed := slices.ContainsFunc(t.leaders, func(n *node) bool {
+		_, responded := c.nodes[n]
+		return !responded
+	})
+	if (!followed || !w.has(t24Followed)) && (t.missing < 2 || !w.has(t24Quorum)) {
+		return true
+	}
+	w.seen["floors raised by leaders"]++
+	for rest := c.keys; rest != 0; {
+		rt := c.node.locate(w, rest.first())
+		if !c.raiseFloor(rt, rest&rt.keys, c.version, false) {
+			return false
+		}
+		rest &^= rt.keys
+	}
+	return true
 }
 
 // findEarlier returns a promise. The writes up to its version, which may be 0, have happened before any that the state lacks (T23).
@@ -156,14 +190,14 @@ func (c *choice) findEarlier() promise {
 	w := c.w
 	earlier := promise{version: c.visible}
 	if c.visible != 0 && c.version > c.due+ceilingLead {
-		earlier.version = c.askNodes(c.version).visible
+		earlier.version = c.askNodes(c.version, false).visible
 	}
 	earlier.nodes = c.nodes
 	earlier.begin(w)
 	if earlier.version == 0 || !w.has(t23Round) {
 		return earlier
 	}
-	last := c.askNodes(c.version)
+	last := c.askNodes(c.version, false)
 	if last.visible == 0 {
 		return promise{}
 	}
@@ -188,7 +222,9 @@ func (c *client) readWithToken() {
 		return
 	}
 	choice.version = max(choice.version, choice.due-1)
-	choice.finish()
+	if !choice.finish() {
+		return
+	}
 	c.sleep(w.upTo(60))
 	r.pinned = choice.version
 	r.readSome()
@@ -204,7 +240,9 @@ func (c *client) commitWithoutWrites() {
 		return
 	}
 	earlier := choice.findEarlier()
-	choice.finish()
+	if !choice.finish() {
+		return
+	}
 	reads := c.readAt(r.keys, true, choice.version)
 	w.oracle.checkState(choice.version, r.keys, acknowledged, reads)
 	isYoung := func(o read) bool { return o.changed >= r.start && o.version > earlier.version }
@@ -227,17 +265,16 @@ func (c *client) scanOneState() {
 	tentative := false
 	if first == nil {
 		choice := c.newChoice(keys)
-		if !choice.find() {
+		if !choice.find() || !choice.finish() {
 			return
 		}
-		choice.finish()
 		version, tentative = choice.version, w.chance(70)
 		c.tentative = tentative
 		first = c.readAt(firstKey, true, version)
 		c.tentative = false
 	}
 	c.sleep(w.upTo(w.oneOf(10, 100)))
-	if first == nil || tentative && w.has(t19Confirm) && !c.confirm(first[0], version) {
+	if first == nil || tentative && !c.confirm(first[0], version) {
 		return
 	}
 	if rest := c.readAt(keys&^firstKey, true, version); rest != nil {

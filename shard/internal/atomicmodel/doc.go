@@ -28,8 +28,8 @@
 // In two walks of five, nodes have floors. Scans, MultiGet and tokens then get their versions from an opening, the nodes, probes
 // or the overlap of gets, and have exactly the writes up to that version. One client's writes get rising versions. Stamped keys rise
 // in the order of their acknowledgements, stay in their shard, and appear behind no reader. A write that is sent after the first
-// response of a scan or a Begin gets a higher version than that reader's. The oracle waives this last check, and that of a Commit that
-// relies on T23, only in these cases:
+// response of a scan or a Begin gets a higher version than that reader's. The oracle waives the check of a Commit that relies on T23
+// only in these cases:
 //
 //   - A node that the reader has given up, or that has restarted since its response, leads a shard when the reader responds.
 //   - Two of the three nodes were given up or have restarted.
@@ -40,9 +40,9 @@
 //
 // The model leaves out raft and leases (see package leasemodel): a lease check is always right, a split or a freeze takes
 // one step, and a timestamp knows the highest version of an entry. Followers serve no reads (C6). No TTL is extended, and
-// the history is never lost (T13). Nodes accept any version of a read, and a reader does not wait for the clock of a
-// node that it gives up. T23 is checked without intents. An opening and a scan of stamped keys take one step. Claims, which only
-// serve fairness, counters, and the Begin of a caller that may read only a part of its range are left out.
+// the history is never lost (T13). Nodes accept any version of a read, and a reader gives up where
+// the product would go on without a silent shard. T23 is checked without intents. An opening and a scan of stamped keys take one
+// step. Claims, which only serve fairness, counters, and the Begin of a caller that may read only a part of its range are left out.
 //
 // SHARDD_WALKS=n sets the number of walks, SHARDD_SEED=n runs one, SHARDD_TRACE=1 shows all of one that failed.
 package atomicmodel

@@ -77,6 +77,7 @@ func TestTheRulesHold(t *testing.T) {
 		"View by age", "View after a probe", "reader of one shard", "read-only Commit", "wait for an undecided write",
 		"logged raise", "read below a ceiling", "floor logged at a boundary", "restart",
 		"version from the nodes", "version from probes", "version from an opening", "round that raises floors", "no further round",
+		"floors raised by leaders",
 		"write after a first response", "confirmed page", "gets that overlap", "get that catches up", "Commit without a check",
 		"stamped put", "stamped put below its shard", "scan of the log", "version that others must confirm", "hidden row",
 		"shared version", "wait for a step", "version before the next step",

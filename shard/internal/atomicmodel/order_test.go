@@ -91,7 +91,7 @@ func (n *node) observe(w *world, version int) {
 	}
 }
 
-// promise says that later writes of some keys get versions above one. It lapses under the faults that T24 names, and under no others.
+// promise says that later writes of some keys get versions above one. Only one on which T23 relies has nodes, and can lapse.
 type promise struct {
 	keys    keySet
 	version int
@@ -126,7 +126,6 @@ func (p *promise) hasLapsed(w *world) bool {
 // responded notes the first response of a reader.
 func (o *oracle) responded(p promise) {
 	o.w.logf("a reader of %v at %d responds", p.keys, p.version)
-	p.begin(o.w)
 	o.promises = append(o.promises, &p)
 }
 
@@ -152,7 +151,7 @@ func (o *oracle) follows(wr *write) {
 		w.seen["write after a first response"]++
 	}
 	for _, p := range wr.after.promises {
-		if version <= p.version && p.keys&wr.steps.writes() != 0 && !p.hasLapsed(w) {
+		if version <= p.version && p.keys&wr.steps.writes() != 0 {
 			w.breaks("late write in a state: write %d gets %d, and was sent after a reader at %d had responded", wr.id, version, p.version)
 		}
 	}

@@ -90,7 +90,6 @@ const (
 	t19Durable      rule = "T19Durable"   // a ceiling outlasts a restart
 	t19Split        rule = "T19Split"     // the floor is logged before a split
 	t19Freeze       rule = "T19Freeze"    // and before a freeze
-	t19Confirm      rule = "T19Confirm"   // a tentative page is confirmed before the next
 	t20Fixed        rule = "T20Fixed"     // an intent commits with the version that it got with its locks
 	t20Floor        rule = "T20Floor"     // that version is above the floor
 	t20Resolve      rule = "T20Resolve"   // and above the Resolves that have arrived
@@ -110,6 +109,10 @@ const (
 	t24Ceiling      rule = "T24Ceiling"   // it reports that floor only if a ceiling covers it
 	t24Round        rule = "T24Round"     // a further round raises the floors that are below the version
 	t24Votes        rule = "T24Votes"     // votes carry the floors of nodes
+	t24Restart      rule = "T24Restart"   // a reader counts on a floor only up to the node's ceiling
+	t24Sync         rule = "T24Sync"      // the further round raises the ceilings too
+	t24Followed     rule = "T24Followed"  // the leaders raise their floors if a node follows one that has not responded
+	t24Quorum       rule = "T24Quorum"    // they also do if a quorum has not responded
 	t25Floor        rule = "T25Floor"     // a node raises its floor to the version that comes with a write
 	t25Pass         rule = "T25Pass"      // its coordinator passes that version on
 	t25Intent       rule = "T25Intent"    // an intent gets a version above the floor of its node
@@ -252,34 +255,37 @@ var removals = []struct {
 	{t20Removed, "wrong order", commitSeeds + 519},
 	{t20Open, "passed watermark", commitSeeds},
 	{t18Floor, "starved read", readerSeeds + 14},
-	{t19Confirm, "wrong run", orderSeeds + 2437},
 	{t21Owner, "row outside its shard", orderSeeds + 7},
 	{t21Split, "row outside its shard", orderSeeds + 31},
 	{t21Lock, "row behind a reader", orderSeeds + 15},
 	{t22, "falling stamped key", orderSeeds + 95},
-	{t23Flight, "wrong Commit", orderSeeds + 58},
-	{t23Floor, "wrong Commit", orderSeeds + 874},
-	{t23Round, "wrong Commit", orderSeeds + 1670},
+	{t23Flight, "wrong Commit", orderSeeds + 90},
+	{t23Floor, "wrong Commit", orderSeeds + 1282},
+	{t23Round, "wrong Commit", orderSeeds + 4626},
 	{t23Young, "wrong Commit", orderSeeds + 2},
-	{t24Own, "late write in a state", orderSeeds + 28},
+	{t24Own, "late write in a state", orderSeeds + 77},
 	{t24Clock, "late write in a state", orderSeeds + 824},
 	{t24Ceiling, "late write in a state", orderSeeds + 52},
 	{t24Round, "late write in a state", orderSeeds + 6},
-	{t24Votes, "late write in a state", orderSeeds + 52},
+	{t24Votes, "late write in a state", orderSeeds + 10668},
+	{t24Restart, "late write in a state", orderSeeds + 381},
+	{t24Sync, "late write in a state", orderSeeds + 20},
+	{t24Followed, "late write in a state", orderSeeds + 69},
+	{t24Quorum, "late write in a state", orderSeeds + 21028},
 	{t25Floor, "writes out of order", orderSeeds + 1},
 	{t25Pass, "writes out of order", orderSeeds + 1},
-	{t25Intent, "writes out of order", orderSeeds + 2304},
+	{t25Intent, "writes out of order", orderSeeds + 6560},
 	{t25Refuse, "writes out of order", specialSeeds + 175},
 	{t26Hide, "expired row", specialSeeds + 2},
-	{t26Lowest, "revived row", specialSeeds + 53},
+	{t26Lowest, "revived row", specialSeeds + 80},
 	{t26Own, "two states at one version", specialSeeds + 2},
 	{t26Shared, "two states at one version", specialSeeds + 2},
 	{t27Begin, "torn step", specialSeeds},
 	{t27End, "torn step", specialSeeds},
-	{t27Floor, "torn step", specialSeeds + 1989},
+	{t27Floor, "torn step", specialSeeds + 15921},
 	{t27Wait, "torn step", specialSeeds},
 	{t27Raise, "torn step", specialSeeds},
-	{e1Remove, "revived row", specialSeeds + 170},
+	{e1Remove, "revived row", specialSeeds + 188},
 	{c1Writes, "spoiled snapshot", 3},
 	{c1Resolve, "spoiled snapshot", 2},
 	{c1Limit, "no progress", 11},
@@ -303,7 +309,7 @@ var removals = []struct {
 	{freshDivision, "no progress", 847},
 	{commitTimestamp, "falling version", 5},
 	{watermarkParticipants, "passed watermark", readerSeeds},
-	{clearOpening, "stale Begin", orderSeeds + 317},
-	{catchUp, "wrong run", orderSeeds + 8},
+	{clearOpening, "stale Begin", orderSeeds + 873},
+	{catchUp, "wrong run", orderSeeds + 76},
 	{recovery, "no progress", 1},
 }

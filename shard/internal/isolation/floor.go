@@ -151,6 +151,13 @@ func (e *Entry) End() {
 	*e = Entry{}
 }
 
+// Fix reports whether no entry of this leader or a later one will give a key of a span a version up to one, unless it is applied already.
+// Otherwise the owner logs an entry, and tries again.
+func (s *Shard) Fix(span wire.Span, version uint64) bool {
+	_, ok := s.fix(span, version, version, version, false)
+	return ok
+}
+
 // fix returns the highest version from least up to most that no entry will give to a key of a span, unless it is applied already. ok is
 // false if there is none until another entry is applied. Without a ceiling, the version must also reach wanted.
 func (s *Shard) fix(span wire.Span, least, wanted, most uint64, tentative bool) (version uint64, ok bool) {

@@ -218,7 +218,7 @@ func (c *lockCall) read(ctx context.Context, user, routing [][]byte) (err error)
 	var state router.State
 	if len(c.earlier) > 0 {
 		all, _ := wire.Union(append(c.earlier.Spans(), g.hull())).Hull().Shortened()
-		if state, err = c.r.FindState(ctx, all, router.Need{}); err != nil {
+		if state, err = c.r.FindState(ctx, all, router.Need{Validated: true}); err != nil {
 			return err
 		}
 	}

@@ -23,7 +23,8 @@ import (
 // in place of the node, so any node can serve the next read:
 //
 //	u8 stateToken | u8 keeper, plus onStandby | uvarints: reader, version, due, issuer, missing, rows and version of the unconfirmed page |
-//	6 x bytes: span, silent, unconfirmed | uvarints: nodes | u32 CRC-32 of the cluster id and all that
+//	6 x bytes: span, silent, unconfirmed | uvarints: nodes, then the unraised nodes plus unraisedBit |
+//	u32 CRC-32 of the cluster id and all that
 //
 // Like a read token, it proves no right. The nodes refuse a version that lies in the future.
 type readState struct {
@@ -35,7 +36,7 @@ type readState struct {
 
 // name gives a state its reader.
 func (s *readState) name(ctx context.Context, m *Member) {
-	s.reader, s.nodes = rand.Uint64()|1, m.Router.KeepersOf(ctx, wire.Spans{s.Span})
+	s.reader, s.nodes = rand.Uint64()|1, m.Router.KeepersOf(ctx, &s.State)
 	if rights, ok := ctx.Value(rightsKey{}).(*access.Rights); ok && len(s.Silent) > 0 {
 		s.Silent = wire.Spans{widenToRights(s.Silent.Hull(), s.Span, rights)}
 	}
@@ -81,6 +82,9 @@ const (
 // onStandby is the bit of router.State.Standby.
 const onStandby = 0x80
 
+// unraisedBit marks a node of router.State.Unraised.
+const unraisedBit = 1 << 32
+
 func (s *readState) encode(cluster base.ClusterID) []byte {
 	b := []byte{byte(stateToken), byte(s.keeper)}
 	if s.Standby {
@@ -95,6 +99,9 @@ func (s *readState) encode(cluster base.ClusterID) []byte {
 	}
 	for _, node := range s.nodes {
 		b = binary.AppendUvarint(b, uint64(node))
+	}
+	for _, node := range s.Unraised {
+		b = binary.AppendUvarint(b, uint64(node)|unraisedBit)
 	}
 	return binary.BigEndian.AppendUint32(b, checksumIn(cluster, b))
 }
@@ -127,7 +134,11 @@ func parseState(token []byte) (s readState, ok bool) {
 	}
 	first.Key, first.End = in.Bytes(), in.Bytes()
 	for len(in.Rest) > 0 && in.Err == nil {
-		s.nodes = append(s.nodes, base.StoreID(in.Uvarint()))
+		if node := base.StoreID(in.Uvarint()); node < unraisedBit {
+			s.nodes = append(s.nodes, node)
+		} else {
+			s.Unraised = append(s.Unraised, node-unraisedBit)
+		}
 	}
 	valid := func(keys wire.Span) bool {
 		users := wire.Spans{{Start: base.UserKey(nil), End: base.UserEnd()}}
