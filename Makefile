@@ -83,7 +83,7 @@ test-upgrades: ## the last release upgraded node by node, and a killed cluster o
 	SHARDD_E2E=long $(QUICK) go test -count 1 -timeout 1h -run IsUpgraded ./e2e
 
 # The only place that has the version. The release program puts it into the binaries, the image and the chart.
-VERSION = 0.7.0
+VERSION = 0.8.0
 release: ## archives, packages, image, chart, manifests and client packages, into build/release-VERSION; takes Go, git, Node.js and Python
 	go run -C tools ./release $(VERSION)
 
