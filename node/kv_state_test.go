@@ -2,9 +2,12 @@ package node
 
 import (
 	"bytes"
+	"encoding/binary"
 	"fmt"
+	"hash/crc32"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -85,7 +88,7 @@ func TestScansDoNotWaitForSilentNodesWithoutTheirShards(t *testing.T) {
 	})
 }
 
-func TestAScanDoesNotGoOnAfterAWriteIntoItsFirstPage(t *testing.T) {
+func TestARestartWithASlowerClockWritesAboveTheStateOfAScan(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := startSettled(t, 1, 3)[0]
 		c := unaryCaller{t, nil, p.kv(), p.kv()}
@@ -100,11 +103,34 @@ func TestAScanDoesNotGoOnAfterAWriteIntoItsFirstPage(t *testing.T) {
 		p.start().ready()
 		c = unaryCaller{t, nil, p.kv(), p.kv()}
 		c.commit(codes.OK, nil, putStep("k001/a", "2"), putStep("k001/c", "2"))
-		if c.get("k001/a").Version >= c.get("k002/a").Version {
-			t.Fatal("the write is above the version of the scan")
+		if c.get("k001/a").Version <= c.get("k002/a").Version {
+			t.Fatal("the write is below the version of the scan")
 		}
 		rest, err := c.reader.Scan(testContext(t), &pb.ScanRequest{Start: first.Next, Read: &pb.ReadOptions{StateToken: first.StateToken}})
-		c.wantCode(fmt.Sprintf("after the value 1, a page with %s", valuesIn(rest.GetRows())), err, codes.OutOfRange)
+		if got := valuesIn(rest.GetRows()); strings.Contains(got, "2") {
+			t.Errorf("after the value 1, a page has %s: %v", got, err)
+		}
+	})
+}
+
+func TestTheFirstPageInATokenOfThePreviousReleaseIsConfirmed(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startSettled(t, 1, 3)[0]
+		c := unaryCaller{t, nil, p.kv(), p.kv()}
+		c.writeState("1")
+		version := c.get("k001/a").Version
+		for seen, want := range map[uint64]codes.Code{version: codes.OK, version - 1: codes.OutOfRange} {
+			token := []byte{3, 0}
+			for _, n := range []uint64{1, version, 0, 1, 0, 1, seen} { // a page with one row
+				token = binary.AppendUvarint(token, n)
+			}
+			for _, key := range [][]byte{base.UserStart(), base.UserEnd(), nil, nil, base.UserKey([]byte("k001/")), base.UserKey([]byte("k001/b"))} {
+				token = append(append(token, byte(len(key))), key...)
+			}
+			token = binary.BigEndian.AppendUint32(token, crc32.ChecksumIEEE(slices.Concat(p.n.member.Load().cluster[:], token)))
+			_, err := c.reader.Scan(testContext(t), &pb.ScanRequest{Start: []byte("k001/b"), Read: &pb.ReadOptions{StateToken: token}})
+			c.wantCode(fmt.Sprint("after a row at ", seen), err, want)
+		}
 	})
 }
 
@@ -199,7 +225,7 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 		}
 	})
 
-	run("a page of one shard costs no sync and no entry", func(c unaryCaller) {
+	run("a page of one shard costs no sync, and pages of several one a second", func(c unaryCaller) {
 		c.writeState("1")
 		c.commit(codes.OK, nil, putStep("k002/a", "2")) // the other shards stay below this version
 		time.Sleep(time.Minute)
@@ -221,8 +247,7 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 		idle := cost(func() {})
 		if n := cost(func() {
 			for _, req := range []*pb.ScanRequest{
-				{Start: []byte("k001/"), End: []byte("k0010")}, {Start: []byte("k001/")}, {End: []byte("k0010"), Reverse: true},
-				{Start: []byte("k001/"), Read: &pb.ReadOptions{AtFollower: true}},
+				{Start: []byte("k001/"), End: []byte("k0010")}, {Start: []byte("k001/"), End: []byte("k0010"), Reverse: true},
 			} {
 				req.Limit = 1
 				if page := c.page(req); len(page.StateToken) == 0 {
@@ -231,6 +256,15 @@ func TestUnaryReadsOfOneState(t *testing.T) {
 			}
 		}); n > idle+heat {
 			c.Errorf("%v syncs and entries, but %v without scans", n, idle)
+		}
+		firstPages := func() {
+			for range 10 {
+				c.page(&pb.ScanRequest{Start: []byte("k001/"), Limit: 1})
+			}
+		}
+		cost(firstPages)
+		if n, ceilings := cost(firstPages), 11*float64(len(c.ps)); n > idle+heat+ceilings {
+			c.Errorf("%v syncs and entries for the pages of several shards, but %v without scans", n, idle)
 		}
 	})
 

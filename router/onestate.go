@@ -21,16 +21,13 @@ import (
 //   - Each get holds from its last change up to its Timestamps.Before. If these intervals overlap, the gets are one state. Otherwise the
 //     highest change is the version, and those gets are repeated that are not known to hold there.
 //
-// A scan cannot take rows back, so one that may reach a second shard has to choose its version before it returns any row. Most callers
-// that could continue such a scan take only its first page. That page is therefore read tentatively, and confirmed before the second.
-// Only nodes of 0.7.0 make that confirmation necessary, because they sync no ceiling for a reader (T24).
+// A scan cannot take rows back, so one that may reach a second shard has to choose its version before it returns any row.
 
 // ScanOneState is Scan with all rows from one state, which includes every write that was acknowledged before the iteration began. With
 // Latest or MaxAge it is the same as Scan. It may also fail with ErrHistoryLost.
 //
 // If o.State is nil, the nodes keep the history until the iteration ends. Otherwise the caller continues the scan later, and has them keep
 // it. A State with a version is read. One without is filled in, unless one page has had all rows of the range, and fewer than Limit.
-// The caller must Confirm it before it continues.
 func (r *Router) ScanOneState(ctx context.Context, lo, hi []byte, o ScanOptions) iter.Seq2[wire.Row, error] {
 	span, ok := wire.Span{Start: lo, End: hi}.Shortened()
 	if !ok || !o.OneState() {
@@ -97,24 +94,11 @@ func (r *Router) openScan(ctx context.Context, span wire.Span, o ScanOptions) (p
 		}
 	}
 	state, err := r.FindState(ctx, span, Need{})
-	if err != nil || !continued || oneShard || o.Limit == 0 || len(state.Silent) > 0 {
-		return page{}, state, err
-	}
-
-	defer r.keepFirstPage(ctx, &state)()
-	o.at, o.Cutoff = &state, nil
-	c := newCursor(r, span.Start, span.End, o)
-	c.tentative = true
-	p, err := c.fetch(ctx)
-	if err != nil || c.left > 0 { // a further page could be of another state
-		return page{}, state, err
-	}
-	state.Unconfirmed, _ = p.read(span, p.n, o.Reverse)
-	return p, state, nil
+	return page{}, state, err
 }
 
-// Confirm repeats the Unconfirmed page of a State, and clears it. No later leader can change that page afterwards (T19). If one has done so
-// already, which takes a restart and a clock that is behind the version, Confirm fails with ErrHistoryLost. Other errors are *Error.
+// Confirm repeats the Unconfirmed page of a State, and clears it. A node of 0.7.0 reads a first page without rule T19, so a later leader
+// may have changed it. Confirm then fails with ErrHistoryLost. Other errors are *Error.
 func (r *Router) Confirm(ctx context.Context, s *State) error {
 	first := s.Unconfirmed
 	if first.Rows == 0 {

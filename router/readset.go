@@ -2,6 +2,7 @@ package router
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"iter"
@@ -71,25 +72,17 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 }
 
 func (r *Router) getTracked(ctx context.Context, keys [][]byte, w when, rs *ReadSet) ([]wire.Response, error) {
-	ops := make([]wire.Op, len(keys))
-	for i, k := range keys {
-		ops[i] = wire.Op{Code: wire.OpGet, Flags: wire.FlagTimestamps | wire.FlagExpiry, Key: k}
-		w.set(&ops[i])
+	g := r.getEach(ctx, keys, ReadMode{Expiry: true}, w)
+	if err := cmp.Or(g.Errs...); err != nil {
+		return nil, err
 	}
-	responses, errs := r.DoMany(ctx, ops)
 	*rs = slices.Grow(*rs, len(keys))
-	for i := range responses {
-		resp := &responses[i]
-		if errs[i] != nil {
-			return nil, errs[i]
-		} else if resp.Code == wire.ConditionFailed {
-			return nil, historyLost(resp)
-		}
-		timestamps := resp.CutTimestamps()
+	for i := range g.Responses {
+		resp := &g.Responses[i]
 		w.hideExpired(resp, true)
-		*rs = append(*rs, Read{Key: keys[i], Version: resp.Arg, Timestamps: timestamps, lag: resp.Lag, node: resp.Node, flags: resp.Flags})
+		*rs = append(*rs, Read{Key: keys[i], Version: resp.Arg, Timestamps: g.Timestamps[i], lag: resp.Lag, node: resp.Node, flags: resp.Flags})
 	}
-	return responses, nil
+	return g.Responses, nil
 }
 
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the

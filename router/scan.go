@@ -139,7 +139,6 @@ type cursor struct {
 	timestamps bool   // its pages have them
 	tracked    bool   // its pages keep their expired rows, which the condition on a page counts
 	opens      bool   // it asks for a wire.Opening
-	tentative  bool   // see wire.Op.Tentative
 	named      bool   // the whole range of the scan names a keyspace
 	when       when
 
@@ -223,7 +222,7 @@ func (c *cursor) ask(ctx context.Context, req *request, pageBytes uint32) {
 	} else if c.o.samples > 0 {
 		op.Summary, op.Arg = wire.OpEstimate, wire.ScanArg(c.o.samples, 0)
 	}
-	op.Restoring, op.Opens, op.Tentative = c.o.Restoring, c.opens, c.tentative
+	op.Restoring, op.Opens = c.o.Restoring, c.opens
 	if c.timestamps {
 		op.Flags |= wire.FlagTimestamps
 	}

@@ -30,8 +30,7 @@ type State struct {
 	Silent  wire.Spans
 	// Unraised are nodes whose floors may be below the version. A Silent shard, or one of Missing alone, may then have later writes (T24).
 	Unraised []base.StoreID
-	// Unconfirmed is the first page of a scan, if it has Rows. Nothing else may be read in the State before Router.Confirm.
-	// The State then has no Silent shards.
+	// Unconfirmed has Rows only in the token of a first page from a node of 0.7.0. Nothing may be read there before Router.Confirm.
 	Unconfirmed Read
 
 	earlier uint64 // no write up to this version follows one that the state lacks (T23); may be 0

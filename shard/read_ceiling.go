@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/internal/isolation"
 )
 
 // The ceiling: how a read at a version outlasts its leader without a log entry.
@@ -68,7 +69,7 @@ func (c *ceiling) await(version uint64, done waiterFunc) {
 		done(stalled)
 		return
 	}
-	c.ask(version)
+	isolation.Raise(&c.asked, version)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.waiters = append(c.waiters, ceilingWaiter{version, time.AfterFunc(indexTimeout, func() { done(stalled) }), done})
@@ -104,19 +105,13 @@ func (r *replica) belowCeiling(version uint64) bool {
 	if s.live == nil {
 		return false
 	}
-	s.ceiling.ask(max(version, 1))
+	isolation.Raise(&s.ceiling.asked, max(version, 1))
 	l := r.lease.Load()
 	if l == nil || r.applied.Load() < l.first || !l.covers(s.live, s.clock.Boot(), s.recordedCeiling(), version) {
 		return false
 	}
 	// If the lease was withdrawn meanwhile, a voter may have voted first and raised its ceiling afterwards.
 	return r.lease.Load() == l
-}
-
-func (c *ceiling) ask(version uint64) {
-	for old := c.asked.Load(); old < version && !c.asked.CompareAndSwap(old, version); {
-		old = c.asked.Load()
-	}
 }
 
 func (c *ceiling) inDemand() bool { return c.asked.Load() != 0 || c.wanted.Load() != 0 }

@@ -17,7 +17,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/backup"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/longjob"
@@ -140,15 +139,9 @@ type follower struct {
 	rivals  []string // notes about newer timelines of other clusters
 	pointAt time.Duration
 
-	checked      checkedState
+	checked      uint64 // the cut that the step Check has last seen
 	checkAt      time.Duration
 	failingSince *time.Duration // when the checks began to fail, or nil
-}
-
-// checkedState is what the result of the step Check depends on.
-type checkedState struct {
-	cut     uint64
-	version clusterversion.Version
 }
 
 func (f *follower) run(ctx context.Context) error {
@@ -227,7 +220,7 @@ func (f *follower) record(ctx context.Context, asked bool, failure error) error 
 
 // checkPromotion is the step Check. Nothing else writes the rows meanwhile, so it sees a state of the source.
 func (f *follower) checkPromotion(ctx context.Context) error {
-	now, began := checkedState{f.state.Cut, f.cfg.Gate.Active()}, f.cfg.Clock.Boot()
+	now, began := f.state.Cut, f.cfg.Clock.Boot()
 	isDue := now != f.checked && began >= f.checkAt
 	if !isDue || f.state.Promote || !isConsistent(f.state) {
 		return nil

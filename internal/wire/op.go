@@ -110,9 +110,6 @@ type Op struct {
 	Restoring bool
 	// Opens asks the leader for the Opening of a scan of the present. Append does not encode it; see AppendScanTag.
 	Opens bool
-	// Tentative lets the leader serve a ReadAt although its successor might write below the version. The caller must repeat the read
-	// without it before it combines the rows with others. Append does not encode it; see AppendScanTag.
-	Tentative bool
 	// Capped keeps a page within its size even if that leaves no room for the first row. The page is then empty, and has FlagMore. Append
 	// does not encode it; see AppendScanTag.
 	Capped bool

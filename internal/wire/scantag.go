@@ -7,7 +7,7 @@ import (
 
 // A scan may carry a tag that says for whom it reads and with which priority. The tag ends the value section:
 //
-//	u32 Op.Owner | u8 bit 0 for Op.Low, bit 1 for Op.Restoring, bit 2 for Op.Opens, bit 3 for Op.Tentative, bit 4 for Op.Capped
+//	u32 Op.Owner | u8 bit 0 for Op.Low, bit 1 for Op.Restoring, bit 2 for Op.Opens, bit 3 unused, bit 4 for Op.Capped
 //
 // Like FlagLowPriority, it exists only on streams to nodes that have announced support for it, and the node removes it on arrival.
 const (
@@ -16,7 +16,7 @@ const (
 	// ScanTagSize is the encoded size of a tag, in bytes.
 	ScanTagSize = 5
 
-	tagLow, tagRestoring, tagOpens, tagTentative, tagCapped = 1 << 0, 1 << 1, 1 << 2, 1 << 3, 1 << 4
+	tagLow, tagRestoring, tagOpens, tagCapped = 1 << 0, 1 << 1, 1 << 2, 1 << 4
 )
 
 // OwnerOf returns the Op.Owner for the name of a principal, a host or a keyspace. It is never 0.
@@ -24,7 +24,7 @@ func OwnerOf(name string) uint32 { return max(1, crc32.ChecksumIEEE([]byte(name)
 
 // NeedsScanTag reports whether the operation is a scan with a field that only the tag carries.
 func (o *Op) NeedsScanTag() bool {
-	return o.Code == OpScan && (o.Owner != 0 || o.Low || o.Restoring || o.Opens || o.Tentative || o.Capped)
+	return o.Code == OpScan && (o.Owner != 0 || o.Low || o.Restoring || o.Opens || o.Capped)
 }
 
 // AppendScanTag adds the tag to the operation, which is encoded in buf[at:].
@@ -38,9 +38,6 @@ func (o *Op) AppendScanTag(buf []byte, at int) []byte {
 	}
 	if o.Opens {
 		buf[len(buf)-1] |= tagOpens
-	}
-	if o.Tentative {
-		buf[len(buf)-1] |= tagTentative
 	}
 	if o.Capped {
 		buf[len(buf)-1] |= tagCapped
@@ -65,7 +62,7 @@ func (o *Op) TakeScanTag() {
 	o.Owner = binary.BigEndian.Uint32(o.Value[end:])
 	o.Low, o.Restoring = o.Value[end+4]&tagLow != 0, o.Value[end+4]&tagRestoring != 0
 	o.Opens = o.Value[end+4]&tagOpens != 0 && o.Past == Present && o.Flags&(FlagTimestamps|flagsAnyReplica) == 0
-	o.Tentative, o.Capped = o.Value[end+4]&tagTentative != 0, o.Value[end+4]&tagCapped != 0
+	o.Capped = o.Value[end+4]&tagCapped != 0
 	o.Flags, o.Value = o.Flags&^flagScanTag, o.Value[:end:end]
 }
 

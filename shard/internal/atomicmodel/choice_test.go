@@ -262,19 +262,16 @@ func (c *client) scanOneState() {
 	w, keys := c.w, c.newRun().keys
 	acknowledged, firstKey := w.oracle.acknowledged, only(keys.first())
 	first, version := c.opening(keys, firstKey)
-	tentative := false
 	if first == nil {
 		choice := c.newChoice(keys)
 		if !choice.find() || !choice.finish() {
 			return
 		}
-		version, tentative = choice.version, w.chance(70)
-		c.tentative = tentative
+		version = choice.version
 		first = c.readAt(firstKey, true, version)
-		c.tentative = false
 	}
 	c.sleep(w.upTo(w.oneOf(10, 100)))
-	if first == nil || tentative && !c.confirm(first[0], version) {
+	if first == nil {
 		return
 	}
 	if rest := c.readAt(keys&^firstKey, true, version); rest != nil {
@@ -301,16 +298,6 @@ func (c *client) opening(keys, page keySet) (_ []read, version int) {
 	w.seen["version from an opening"]++
 	w.oracle.responded(promise{keys: keys, version: st.timestamp})
 	return []read{{keys: page, page: true, rows: st.rows}}, st.timestamp
-}
-
-// confirm repeats a tentative page, and reports whether it has as many rows as before, and the same highest version.
-func (c *client) confirm(page read, version int) bool {
-	again := c.readAt(page.keys, true, version)
-	if again == nil || !page.condition(0).holds(c.w, &again[0].rows) {
-		return false
-	}
-	c.w.seen["confirmed page"]++
-	return true
 }
 
 // multiGet reads the present rows. The last change of any is its version.

@@ -17,9 +17,7 @@ func (p *process) raiseFloor(rt route, keys keySet, at int, locks bool) bool {
 	raise := newRaise(rt.epoch)
 	proposed, waitingFor := false, math.MaxInt
 	for ; l.serves(raise) && !p.timedOut(); p.sleep(w.upTo(8)) {
-		if p.tentative {
-			l.floor = max(l.floor, at)
-		} else if w.has(t18Floor) {
+		if w.has(t18Floor) {
 			l.floor = max(l.floor, at)
 			l.node.askForCeilings(w, at)
 			if !l.outlasts(at) {

@@ -78,7 +78,7 @@ func TestTheRulesHold(t *testing.T) {
 		"logged raise", "read below a ceiling", "floor logged at a boundary", "restart",
 		"version from the nodes", "version from probes", "version from an opening", "round that raises floors", "no further round",
 		"floors raised by leaders",
-		"write after a first response", "confirmed page", "gets that overlap", "get that catches up", "Commit without a check",
+		"write after a first response", "gets that overlap", "get that catches up", "Commit without a check",
 		"stamped put", "stamped put below its shard", "scan of the log", "version that others must confirm", "hidden row",
 		"shared version", "wait for a step", "version before the next step",
 	} {

@@ -301,11 +301,10 @@ func (w *world) every(ticks int, run func()) {
 
 // process is a coroutine on a node. Only one runs at a time, so a walk depends on nothing but its seed.
 type process struct {
-	w         *world
-	node      *node
-	mortal    bool
-	tentative bool // its reads rely on the floor in the leader's memory
-	deadline  int
+	w        *world
+	node     *node
+	mortal   bool
+	deadline int
 
 	resume, stop func()
 	yield        func(struct{}) bool

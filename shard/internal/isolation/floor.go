@@ -12,9 +12,10 @@ import (
 // the list that the read looks at, or above its version.
 //
 // The floor is in memory. So a read may rely on it only up to the applied timestamp, or up to the ceiling that the next leader will
-// start from (T19). Beyond both, the read first has an entry logged, unless it is wire.Op.Tentative.
+// start from (T19). Beyond both, the read first has an entry logged.
 
-func raise(n *atomic.Uint64, to uint64) {
+// Raise sets a number that only rises.
+func Raise(n *atomic.Uint64, to uint64) {
 	for old := n.Load(); old < to && !n.CompareAndSwap(old, to); {
 		old = n.Load()
 	}
@@ -24,7 +25,7 @@ func raise(n *atomic.Uint64, to uint64) {
 func (s *Store) Logged() uint64 { return s.logged.Load() }
 
 // NoteTimestamp tells the store of a timestamp that a shard has, or is about to get.
-func (s *Store) NoteTimestamp(timestamp uint64) { raise(&s.logged, timestamp) }
+func (s *Store) NoteTimestamp(timestamp uint64) { Raise(&s.logged, timestamp) }
 
 // NoteEntry tells the store of the data of an entry, before that enters a log.
 func (s *Store) NoteEntry(data []byte) {
@@ -35,7 +36,7 @@ func (s *Store) NoteEntry(data []byte) {
 
 // RaiseFloor gives the entries of all shards versions above one from now on, as long as this process leads them. The rows that a
 // read returns do not depend on that, but the order of writes does (T24, T25).
-func (s *Store) RaiseFloor(version uint64) { raise(&s.floor, version) }
+func (s *Store) RaiseFloor(version uint64) { Raise(&s.floor, version) }
 
 // Visible raises the floor to a version. It returns the highest version up to that, such that no read that begins later misses a write
 // which this process has given such a version (T23).
@@ -154,13 +155,13 @@ func (e *Entry) End() {
 // Fix reports whether no entry of this leader or a later one will give a key of a span a version up to one, unless it is applied already.
 // Otherwise the owner logs an entry, and tries again.
 func (s *Shard) Fix(span wire.Span, version uint64) bool {
-	_, ok := s.fix(span, version, version, version, false)
+	_, ok := s.fix(span, version, version, version)
 	return ok
 }
 
 // fix returns the highest version from least up to most that no entry will give to a key of a span, unless it is applied already. ok is
 // false if there is none until another entry is applied. Without a ceiling, the version must also reach wanted.
-func (s *Shard) fix(span wire.Span, least, wanted, most uint64, tentative bool) (version uint64, ok bool) {
+func (s *Shard) fix(span wire.Span, least, wanted, most uint64) (version uint64, ok bool) {
 	s.mu.Lock()
 	s.floor = max(s.floor, most)
 	version = most
@@ -174,9 +175,9 @@ func (s *Shard) fix(span wire.Span, least, wanted, most uint64, tentative bool) 
 	at := s.replica.Applied()
 	applied := min(at.Timestamp, most)
 	if status := s.replica.Status(); !status.Leads || status.Term != at.Term { // another leader's intents are not in the table
-		applied, tentative = min(applied, at.OpenIntent-1), false
+		applied = min(applied, at.OpenIntent-1)
 	}
-	if applied == most || (!tentative && !s.replica.BelowCeiling(most)) { // asking for the ceiling makes the store sync it
+	if applied == most || !s.replica.BelowCeiling(most) { // asking for the ceiling makes the store sync it
 		return applied, applied >= max(least, wanted)
 	}
 	version = max(version, applied)

@@ -49,11 +49,11 @@ func (s *Shard) Enter(g *Gate, op *wire.Op) (refusal wire.Response, ok bool) {
 		// An old timestamp would do for this shard, but might lie before the history of others. So the read waits for one entry.
 		now := max(op.At, s.replica.Store().Now())
 		began := cmp.Or(op.Began, now)
-		if g.Version, ok = s.fix(op.Span(), op.At, min(began, now), now, false); !ok {
+		if g.Version, ok = s.fix(op.Span(), op.At, min(began, now), now); !ok {
 			return NeedsEntry(began), false
 		}
 	case op.Past == wire.ReadAt || (op.Past == wire.Recheck && op.At != 0):
-		if g.Version, ok = s.fix(op.Span(), op.At, op.At, op.At, op.Tentative); !ok {
+		if g.Version, ok = s.fix(op.Span(), op.At, op.At, op.At); !ok {
 			return NeedsEntry(op.Began), false
 		}
 	}

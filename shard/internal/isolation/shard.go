@@ -156,7 +156,7 @@ func (s *Shard) Announce(participants *apply.Participants) {
 }
 
 // NoteBoundary must be called before a split or merge is published, and before a new leader serves a read.
-func (s *Store) NoteBoundary() { raise(&s.reshaped, s.Logged()) }
+func (s *Store) NoteBoundary() { Raise(&s.reshaped, s.Logged()) }
 
 // Ordered reports whether the writes of the shard up to a version came before those above it in real time. The caller has read at that
 // version. A two-phase commit breaks that order, because it is acknowledged before the shard learns its version. So does an intent,
