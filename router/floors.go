@@ -22,6 +22,7 @@ import (
 // If n2 does not respond, it may still be alive. But it can only write with the help of a follower, and it only gets a new one by a vote,
 // which carries the voter's floor. So it is enough that no other node follows n2, which is the case soon after a crash. Otherwise the
 // leader of each shard raises its floor as for a read (T19). The State refuses reads of the shards that neither way has covered.
+// A token cannot list thousands of such shards, so a read recognizes one by its present voters. It misses one that has got new voters since.
 
 // failoverTimeout is how long a choice waits for the shards of a silent node to get new leaders. An attempt at that node must fit in.
 func (r *Router) failoverTimeout() time.Duration { return r.cfg.ReadTimeout + optionalWaitTimeout }
