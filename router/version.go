@@ -63,6 +63,7 @@ type choice struct {
 	began   time.Time
 	nodes   []base.StoreID // that may lead the spans, and have their history; see nodesToAsk
 	floor   uint64         // all later writes of the spans get higher versions
+	trusted uint64         // the highest version that the Issuer confirms
 	leaders []base.StoreID // that the nodes have last listed
 	probed  bool           // the version is from probes
 	visible uint64         // the lowest wire.NodeTime.Visible, if all nodes have responded
@@ -113,8 +114,9 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 	if need.Confirmable {
 		c.findEarlier(ctx)
 	}
-	if need.Shareable {
-		c.Version = withDue(c.Version, c.Due)
+	shared := withDue(c.Version, c.Due)
+	if need.Shareable && shared <= max(c.trusted, c.Due+wire.TimestampSecond) { // a node of 0.7.0 may refuse a higher version
+		c.Version = shared
 	}
 	err = c.finish(ctx)
 	if need.Shareable {
@@ -178,7 +180,7 @@ func (c *choice) fromNodes(ctx context.Context) bool {
 
 func (c *choice) takeTimes(t nodeTimes) {
 	c.Version, c.Issuer, c.Due, c.Standby = max(c.Version, t.Logged), t.issuer, t.Wall, c.Standby || t.standby
-	c.floor, c.visible = t.floor, t.Visible
+	c.floor, c.visible, c.trusted = t.floor, t.Visible, t.Trusted
 }
 
 // nodeTimes sums up the responses of the nodes. It has their highest Logged, Trusted and LastPeer, and their lowest Wall and Visible.
@@ -320,7 +322,7 @@ func (c *choice) takeProbe(resp *wire.Response, wholeNode bool) wire.Probe {
 		version = max(version, found.Logged)
 	}
 	if version >= c.Version {
-		c.Version, c.Issuer = version, resp.Node
+		c.Version, c.Issuer, c.trusted = version, resp.Node, version+uint64(found.Slack)
 	}
 	c.Due, c.Standby = min(cmp.Or(c.Due, found.Due), found.Due), c.Standby || isStandby(resp.Flags)
 	c.floor = min(c.floor, max(found.High, found.Floor))

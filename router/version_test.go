@@ -259,6 +259,18 @@ func TestAShareableVersionTellsItsDue(t *testing.T) {
 	}
 }
 
+// The version is seconds ahead of the clocks, and no node trusts a higher one.
+func TestAShareableVersionIsNotRaisedBeyondWhatItsIssuerTrusts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &elected{wall: 100 * wire.TimestampSecond, ceiling: 104 * wire.TimestampSecond, floors: map[base.StoreID]uint64{}}
+		s.world, s.nodes = newWorld(0, 1), 3
+		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{Shareable: true}))(t)
+		if state.Version != s.ceiling+1 {
+			t.Errorf("version %d, want %d", state.Version, s.ceiling+1)
+		}
+	})
+}
+
 // A leader's clock says nothing of the next leader's versions.
 func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
 	const due = 100 * wire.TimestampSecond

@@ -99,7 +99,7 @@ func (s *Store) probe(r *replica, op *wire.Op) wire.Response {
 		p.Floor = max(p.Due, 1) - 1
 		r.isolation.RaiseFloor(p.Floor)
 	}
-	p.Logged = max(s.feeds.log.Begin(s.locks.shared.Logged), 1)
+	p.Logged, p.Slack = max(s.feeds.log.Begin(s.locks.shared.Logged), 1), wire.ReadSlack
 	return wire.Response{Flags: r.standbyFlag(op), Arg: uint64(s.cfg.Store), Payload: p.Encode()}
 }
 

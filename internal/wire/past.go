@@ -179,6 +179,8 @@ type Probe struct {
 	Due uint64
 	// Floor is a version above which this leader and all later ones write. It may be 0.
 	Floor uint64
+	// Slack is ReadSlack, or 0 for a node of 0.7.0.
+	Slack uint32
 }
 
 // ProbeOp returns a request of the mode PastProbe without its range. With withFloor, it asks for Probe.Floor, which needs a ceiling.
@@ -196,7 +198,7 @@ func RaisingProbeOp(version uint64, issuer uint32) Op {
 	return Op{Code: OpScan, Past: PastProbe, At: max(version, 2), Issuer: issuer}
 }
 
-// ReadSlack is by how much a reader may raise a version that a node has given it. Nodes trust such a version too.
+// ReadSlack is by how much a reader may raise a version that a node has given it. Nodes trust such a version too, except those of 0.7.0.
 const ReadSlack = 1<<7 - 1
 
 // NoChange is above all versions.
@@ -207,7 +209,7 @@ func (p Probe) Encode() []byte {
 	b := binary.BigEndian.AppendUint64(make([]byte, 0, 44), p.Settled)
 	b = binary.BigEndian.AppendUint64(b, p.High)
 	b = binary.BigEndian.AppendUint64(b, p.Floor)
-	b = binary.BigEndian.AppendUint32(b, 0) // unused
+	b = binary.BigEndian.AppendUint32(b, p.Slack)
 	b = binary.BigEndian.AppendUint64(b, p.Logged)
 	return binary.BigEndian.AppendUint64(b, p.Due)
 }
@@ -216,7 +218,7 @@ func (p Probe) Encode() []byte {
 func ProbeOf(b []byte) (p Probe, ok bool) {
 	in := Reader{Rest: b}
 	p.Settled, p.High, p.Floor = in.Fixed(8), in.Fixed(8), in.Fixed(8)
-	in.Fixed(4)
+	p.Slack = uint32(in.Fixed(4))
 	p.Logged, p.Due = in.Fixed(8), in.Fixed(8)
 	return p, in.Err == nil
 }
