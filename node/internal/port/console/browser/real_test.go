@@ -49,6 +49,7 @@ func TestRealNodesSplitMoveDieAndHeal(t *testing.T) {
 	p.shows("#holder", "shard s5")
 	p.escape()
 	p.shows("#requests", `writes [1-9][^]*median [\d.]+ (ms|µs)`)
+	p.holds(`document.querySelector(".figures").innerText.match(/WRITES.S\s+(\S+)/)[1] + "/s" === document.querySelector("#requests").innerText.match(/writes (\S+)/)[1]`)
 
 	c.start() // three nodes leave a replica nowhere to go
 	p.shows(".node", "n4 db-4")

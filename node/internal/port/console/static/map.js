@@ -2,7 +2,7 @@
 
 import {$, badge, bytes, card, colour, count, h, href, labels, lastLoaded, lightScheme, link, nodeTitle, outdated, plural, range, rate, requestRate, requests, route, shardFigures, shardSize, showTip, table} from './dom.js';
 import {eventList} from './eventlog.js';
-import {drawCharts, requestsCard} from './requests.js';
+import {drawCharts, latestRate, requestsCard} from './requests.js';
 import {hasReported, isDown, isStale, liveVoters, state, trouble, troubles} from './state.js';
 
 // Each state has a colour for a leader and one for a follower.
@@ -87,11 +87,9 @@ function zonesCard() {
 
 function figures(top) {
   const all = [...state.nodes.values()], up = all.filter(n => n.alive);
-  // The nodes read the meta shard even while no client does anything.
-  const ofUsers = field => rate(Math.max(0, top.total[field] - (top.shards.find(s => s.shard_id === 1)?.load?.[field] ?? 0)));
   return h('section.card.figures', Object.entries({
-    'Nodes up': `${up.length} of ${state.nodes.size}`, Shards: count(top.shard_count), 'Reads/s': ofUsers('reads'),
-    'Writes/s': ofUsers('writes'), 'On disk': total(all, n => n.disk_bytes, bytes), 'Disk free': total(all, n => n.disk_free_bytes, bytes),
+    'Nodes up': `${up.length} of ${state.nodes.size}`, Shards: count(top.shard_count), 'Reads/s': latestRate('reads'),
+    'Writes/s': latestRate('writes'), 'On disk': total(all, n => n.disk_bytes, bytes), 'Disk free': total(all, n => n.disk_free_bytes, bytes),
   }).map(([name, value]) => h('div', h('h3', name), h('b', value))));
 }
 

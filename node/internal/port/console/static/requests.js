@@ -52,6 +52,12 @@ function missingNote(view) {
     linked([...groups].map(([reason, nodes]) => `${names(nodes)} (${reason})`).join(' and ')), '.');
 }
 
+// latestRate returns the last value of the chart. The loads of shards would not add up to it, because each is rounded down.
+export function latestRate(kind) {
+  const view = state.views.requests, value = view?.[kind]?.per_second.at(-1);
+  return value == null ? '–' : (view.partial.at(-1) ? '≥ ' : '') + rate(value);
+}
+
 export const requestsCard = () => h('section.card.stack', {id: 'requests'},
   h('div.row', h('h2', 'Client requests'), h('nav.end', tabs('span', String(minutes()), spans))),
   loaded(state.views.requests, view => [
