@@ -358,6 +358,7 @@ type userTraffic struct {
 // compareRandomUsers mixes random requests to the Auth service with those of the other services.
 func compareRandomUsers(p *pair, steps int, split bool) {
 	u, g := &userTraffic{pair: p, passwords: map[string]string{"root": "root", "ann": "ann", "bob": "bob"}}, p.gen
+	g.ascending = true // whether etcd permits an inverted range depends on the shape of its tree of permissions
 	p.addRole("r", g.validPermission(), g.validPermission())
 	p.addRole("r/", g.validPermission(), g.validPermission())
 	p.addUser(keeper)

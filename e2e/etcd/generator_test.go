@@ -17,6 +17,7 @@ type generator struct {
 	*rand.Rand
 	keys        [][]byte
 	largeValues bool
+	ascending   bool // no range is inverted
 
 	revision, compacted int64 // of etcd, before the next request
 }
@@ -77,7 +78,9 @@ func (g *generator) keyRange(singles int) (key, end []byte) {
 	case 1:
 		return key, toEnd
 	case 2:
-		return key, g.key()
+		if !g.ascending {
+			return key, g.key()
+		}
 	case 3:
 		return key, slices.Concat(key, oneOf(g, []byte{0}, []byte{0, 0}, []byte{0xff}, []byte{0xff, 0xff}))
 	}

@@ -93,9 +93,9 @@ func runTraffic(t *testing.T, kind traffic.Traffic, rounds int, password bool) *
 	const keyspace = "robustness"
 	c := harness.StartKeyspace(t, binaries, 4, keyspace)
 	c.SplitTables(t, keyspace)
-	endpoints, log := c.EtcdAddrs(), zap.NewNop()
+	endpoints, db, log := c.EtcdAddrs(), c.DB(), zap.NewNop()
 	if password {
-		endpoints = behindLogins(t, endpoints)
+		endpoints, db = behindLogins(t, endpoints), nil
 	}
 	clients := client.NewSet(identity.NewIDProvider(), time.Now())
 	ctx, cancel := context.WithCancel(t.Context())
@@ -141,7 +141,7 @@ func runTraffic(t *testing.T, kind traffic.Traffic, rounds int, password bool) *
 	loops.Go(func() { compactRecorded(ctx, compactor, h, finish) })
 
 	h.await(t, 20)
-	churn := c.StartChurn(c.DB(), keyspace, 300*time.Millisecond)
+	churn := c.StartChurn(db, keyspace, 300*time.Millisecond)
 	for churn.Rounds() < rounds {
 		time.Sleep(50 * time.Millisecond)
 	}

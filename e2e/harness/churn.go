@@ -43,8 +43,9 @@ type Churn struct {
 // Faults counts what a Churn has done.
 type Faults struct{ Splits, Moves, Kills, SequencerKills int }
 
-// StartChurn starts a Churn that waits for the time calm before each step. It reads the rows of the keyspace through db. The
-// cluster needs at least four nodes. Until Stop returns, the test must not start or stop nodes, or ask which of them run.
+// StartChurn starts a Churn that waits for the time calm before each step. It reads the rows of the keyspace through db. If
+// passwords hide them, db is nil, and the Churn splits nothing. The cluster needs at least four nodes. Until Stop returns,
+// the test must not start or stop nodes, or ask which of them run.
 func (c *Cluster) StartChurn(db *client.DB, keyspace string, calm time.Duration) *Churn {
 	background := *c
 	background.t = backgroundTest{c.t}
@@ -110,6 +111,9 @@ func (ch *Churn) run() {
 
 // split picks a table of the keyspace first and then a row, so that small tables such as the head are split off too.
 func (ch *Churn) split() {
+	if ch.db == nil {
+		return
+	}
 	prefix := base.KeyspacePrefix(ch.keyspace)
 	shards := ch.shards()
 	var tables [][][]byte
