@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/sysinfo"
 )
 
@@ -42,6 +44,7 @@ type featuresConfig struct {
 	Turn     time.Duration
 	Smoke    bool
 	List     bool
+	Resume   bool
 	Profiles string
 	Dir      string
 	Work     string
@@ -58,6 +61,7 @@ func featuresCommand() *cobra.Command {
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating turns of each side, after one that warms it up")
 	f.DurationVar(&cfg.Turn, "turn", 500*time.Millisecond, "duration of a turn; each caller completes at least one operation")
 	f.BoolVar(&cfg.Smoke, "smoke", false, "only check that the rows work, with one operation of each caller on little data")
+	f.BoolVar(&cfg.Resume, "resume", false, "keep the results in --dir, and measure only the rows that they lack, such as failed ones")
 	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the Shardd nodes, taken in one further turn of each row")
 	f.StringVar(&cfg.Dir, "dir", "../../build/features", "directory for the results")
 	f.StringVar(&cfg.Shardctl, "shardctl", "shardctl", "path of a shardctl binary; its rows also need etcdctl and etcdutl on PATH")
@@ -137,7 +141,8 @@ func featuresSummary(results []featureResult) string {
 // featuresRun is one run of the command.
 type featuresRun struct {
 	featuresConfig
-	etcd, shardd string // binaries
+	etcd, shardd string          // binaries
+	earlier      []featureResult // see Resume
 	results      []featureResult
 	failures     []error
 }
@@ -178,6 +183,11 @@ func (r *featuresRun) run(ctx context.Context, work string, rows []featureRow) (
 	if r.shardd, err = r.Programs.find(ctx, "shardd", work); err != nil {
 		return err
 	}
+	if r.Resume {
+		if _, err := harness.ReadJSON(filepath.Join(r.Dir, "results.json"), &r.earlier); err != nil {
+			return err
+		}
+	}
 	table := fmt.Sprintf("%s; Shardd %s; etcd %s; --seed %d; medians of %d alternating turns of %s. Rates are operations a second.\n\n%s",
 		sysinfo.DescribeMachine(), r.Programs.revision(ctx, r.shardd), r.Programs.version(ctx, "etcd", r.etcd), r.Seed, r.Repeats, r.Turn,
 		featuresHeader)
@@ -203,13 +213,19 @@ func (r *featuresRun) run(ctx context.Context, work string, rows []featureRow) (
 }
 
 // measureAll measures rows on new clusters. It goes on after a row that fails.
-func (r *featuresRun) measureAll(ctx context.Context, dir string, s setup, rows []featureRow) error {
-	clusters, err := r.startClusters(ctx, dir, s)
-	if err != nil {
-		return err
-	}
-	defer clusters.close()
+func (r *featuresRun) measureAll(ctx context.Context, dir string, s setup, rows []featureRow) (err error) {
+	var clusters *featureClusters
 	for _, row := range rows {
+		if i := slices.IndexFunc(r.earlier, func(e featureResult) bool { return e.Name == row.String() }); i >= 0 {
+			r.results = append(r.results, r.earlier[i])
+			continue
+		}
+		if clusters == nil {
+			if clusters, err = r.startClusters(ctx, dir, s); err != nil {
+				return err
+			}
+			defer clusters.close()
+		}
 		result, err := r.measure(ctx, clusters, row)
 		switch {
 		case ctx.Err() != nil:

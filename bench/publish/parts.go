@@ -27,7 +27,7 @@ type part struct {
 func parts() []part {
 	return []part{
 		// This part is first, so that a run without etcdctl or etcdutl fails at once. The fixed seed keeps releases comparable.
-		{name: "features", minutes: 30, table: true, peers: "features --seed 1",
+		{name: "features", minutes: 30, table: true, peers: "features --seed 1 --resume",
 			full: "--turn 250ms", smoke: "--only ^go/(get|put)/one$ --repeats 1 --turn 100ms"},
 		{name: "peers", minutes: 4, table: true, peers: "run --only update-c256,a-c256,c-c256,update-c1",
 			full:  "--repeats 3 --peer-only update-c256,a-c256,c-c256 --peer-repeats 2",

@@ -61,7 +61,12 @@ function etcd3Calls() {
   const etcd = new Etcd3({ hosts: endpoints });
   // The package's default isolation never commits a write to a row that is younger than another one that it has read.
   const SERIALIZABLE = 1;
-  const transact = (body) => etcd.stm({ retries: Infinity, isolation: SERIALIZABLE }).transact(body);
+  // It also reads at the revision of one member from another one, which may not have reached that yet.
+  const transact = (body) =>
+    etcd
+      .stm({ retries: Infinity, isolation: SERIALIZABLE })
+      .transact(body)
+      .catch((error) => (error.message.includes("future revision") ? transact(body) : Promise.reject(error)));
   const together = async (builders) => etcd.kv.txn({ success: await Promise.all(builders.map((builder) => builder.op())) });
   return {
     get: async (key) => (await etcd.get(key).buffer()).length,
