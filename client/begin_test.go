@@ -218,8 +218,7 @@ func TestAReadOnlyCommitRefusesALaterWriteWithoutAnEarlierOne(t *testing.T) {
 		c, db := startSkewed(t, maxSkew)
 		other := c.Client(t)
 		time.Sleep(time.Minute) // the nodes write nothing of their own any more
-		succeeds(db.All().Put(t.Context(), highKey(), []byte("old")))(t)
-		finish := beginWithout(t, c, c.Nodes()[0])
+		finish := beginWithout(t, c, c.Nodes()[0], func() { succeeds(db.All().Put(t.Context(), highKey(), []byte("old")))(t) })
 		succeeds(db.All().Put(t.Context(), highKey(), []byte("earlier")))(t)
 		succeeds(other.All().Put(t.Context(), lowKey(), []byte("later")))(t)
 		tx := finish()

@@ -251,18 +251,47 @@ func clientWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node)
 	return db, func() { reachable.Store(true) }
 }
 
-// beginWithout starts a Begin that has its version, and waits for a node. Until finish is called, that node writes into the
-// transaction's past if its clock is behind.
-func beginWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node) (finish func() *client.Transaction) {
-	db, reconnect := clientWithout(t, c, hidden)
+// gatedStream calls wait before it sends a message.
+type gatedStream struct {
+	grpc.ClientStream
+	wait func()
+}
+
+func (s gatedStream) SendMsg(m any) error {
+	s.wait()
+	return s.ClientStream.SendMsg(m)
+}
+
+// beginWithout starts a Begin that has the version of a write by last, and has to raise the floor of a node to it. Until finish is
+// called, that node writes into the transaction's past if its clock is behind.
+func beginWithout(t *testing.T, c *clienttest.Cluster, hidden *clienttest.Node, last func()) (finish func() *client.Transaction) {
+	written, finished := make(chan struct{}), make(chan struct{})
+	var asked atomic.Bool
+	gate := func(ctx context.Context, d *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		s, err := open(ctx, d, cc, method, opts...)
+		return gatedStream{s, func() {
+			if !strings.HasSuffix(cc.Target(), hidden.Addr()) {
+				<-written
+			} else if asked.Load() {
+				<-finished
+			}
+		}}, err
+	}
+	db := c.Client(t, client.WithDialOptions(grpc.WithChainStreamInterceptor(gate)))
 	begun := make(chan *client.Transaction, 1)
 	go func() {
 		defer close(begun)
 		begun <- succeeds(db.Begin(t.Context()))(t)
 	}()
+	synctest.Sleep(maxSkew / 9) // a few round trips
+	asked.Store(true)
+	last()
+	close(written)
 	synctest.Sleep(maxSkew / 9)
 	return func() *client.Transaction {
-		reconnect()
+		time.Sleep(maxSkew) // until Begin has given up the round that could take a later version
+		close(finished)
 		return <-begun
 	}
 }
@@ -292,6 +321,28 @@ func TestAReaderHasNoLaterWriteOfALeaderThatItCouldNotReach(t *testing.T) {
 		defer tx.Rollback()
 		put("order")
 		put("payment")
+		reconnect()
+		succeeds(tx.Get([]byte("other")))(t)
+		if row, err := tx.Get([]byte("payment")); !errors.Is(err, client.ErrUnavailable) {
+			t.Errorf("the payment at %d is read at %d: %v", row.Version, tx.ReadVersion(), err)
+		}
+	})
+}
+
+func TestAReaderHasNoLaterWriteOfASilentShardThatHasMoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, put := startOrders(t)
+		succeeds(c.Admin().ApplyZones(t.Context(), "defaults: {replicas: 1}", 0))(t)
+		payments := succeeds(succeeds(c.Client(t).Range([]byte("payment"), nil))(t).Shards(t.Context()))(t)[0].ID
+		for _, node := range []uint64{1, 3} {
+			runJob(t, c, &pb.JobSpec{Kind: "remove-replica", ShardId: payments, FromNode: node})
+		}
+		db, reconnect := clientWithout(t, c, c.Nodes()[1])
+		tx := succeeds(db.Begin(t.Context()))(t)
+		defer tx.Rollback()
+		put("order")
+		put("payment")
+		runJob(t, c, &pb.JobSpec{Kind: "move", ShardId: payments, FromNode: 2, ToNode: 3})
 		reconnect()
 		succeeds(tx.Get([]byte("other")))(t)
 		if row, err := tx.Get([]byte("payment")); !errors.Is(err, client.ErrUnavailable) {

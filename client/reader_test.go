@@ -143,8 +143,7 @@ func TestAReadOnlyCommitChecksTheOrderOfWritesInOneShard(t *testing.T) {
 			other, first, second := []byte("y"), c.Client(t), c.Client(t)
 			time.Sleep(time.Minute) // the nodes write nothing of their own any more
 			succeeds(db.All().Put(t.Context(), other, []byte("old")))(t)
-			succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t)
-			finish := beginWithout(t, c, c.Nodes()[1])
+			finish := beginWithout(t, c, c.Nodes()[1], func() { succeeds(db.All().Put(t.Context(), lowKey(), []byte("old")))(t) })
 			c.SetPeerLatency(10 * time.Millisecond)
 			earlier := succeeds(first.All().Batch(t.Context(), client.NewBatch().Put(lowKey(), nil).Put(highKey(), nil)))(t)
 			later := succeeds(second.All().Put(t.Context(), other, []byte("later")))(t)

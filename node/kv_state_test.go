@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/test/memnet"
 	"github.com/shardd/shardd/internal/test/pkitest"
@@ -393,6 +394,46 @@ func stoppedBy(shards []*pb.ShardInfo, a, b uint64) (starts []string) {
 	return starts
 }
 
+func TestATokenRefusesOnlyTheShardsThatWereSilent(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		const shards = 10
+		ps := startSettled(t, 5, shards)
+		list := testutil.Result(ps[0].admin().ListShards(testContext(t), &pb.ListShardsRequest{}))(t).Shards
+		list = slices.DeleteFunc(list, func(sh *pb.ShardInfo) bool { return sh.Start[0] != base.SpaceUser })
+		silent := stoppedBy(list, 4, 5)
+		healthy := slices.IndexFunc(splitKeys(shards), func(key []byte) bool {
+			i, lost := slices.BinarySearch(silent, string(key))
+			return !lost && i > 0 && i < len(silent)
+		})
+		if healthy < 0 {
+			t.Fatalf("no healthy shard lies between %q", silent)
+		}
+		between := string(splitKeys(shards)[healthy])
+		c := unaryCaller{t, ps, ps[0].kv(), ps[0].kv()}
+		c.commit(codes.OK, nil, putStep(between, "1"))
+		c.begin(&pb.BeginRequest{}) // the node now knows all shards
+		ps[3].halt()
+		ps[4].halt()
+		time.Sleep(5 * time.Second) // until the other shards have leaders
+
+		read := &pb.ReadOptions{StateToken: c.begin(&pb.BeginRequest{})}
+		c.commit(codes.OK, nil, putStep(between, "2"))
+		ps[3].start().ready()
+		ps[4].start().ready()
+		got := testutil.Result(c.reader.Get(testContext(t), &pb.GetRequest{Key: []byte(between), Read: read}))(t)
+		if string(got.Value) != "1" {
+			t.Errorf("the healthy shard has the value %q", got.Value)
+		}
+		for _, start := range silent {
+			c.commit(codes.OK, nil, putStep(start+"/", "2"))
+			for _, p := range ps[:2] { // the second node has only the token
+				_, err := p.kv().Get(testContext(t), &pb.GetRequest{Key: []byte(start + "/"), Read: read})
+				c.wantCode("a get at "+start, err, codes.Unavailable)
+			}
+		}
+	})
+}
+
 func TestAStateTokenShowsNoKeyOutsideTheGrants(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const shards = 10
@@ -437,5 +478,32 @@ func TestAStateTokenShowsNoKeyOutsideTheGrants(t *testing.T) {
 		if got := valuesIn(c.page(&pb.ScanRequest{Start: []byte(own + "/"), End: []byte(own + "0"), Read: read}).Rows); got != "1" {
 			t.Errorf("the caller's own row has the value %q", got)
 		}
+	})
+}
+
+func TestALostShardOutsideItsGrantsDoesNotStopAGoClient(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ca := pkitest.New(t, base.ClusterID{})
+		var ps []*proc
+		for id := base.StoreID(1); id <= 3; id++ {
+			ps = append(ps, newProc(t, fmt.Sprint(id)).withTLS(ca, id, "").start())
+		}
+		initAll(t, ps[0], ps, 3)
+		settled(t, ps[0], 3)
+		testutil.Result(ps[0].admin().ApplyZones(testContext(t), &pb.ApplyZonesRequest{Yaml: "defaults: {replicas: 1}"}))(t)
+		last := testutil.Result(userShards(testContext(t), ps[0]))(t)[2]
+		for _, p := range ps[:2] {
+			ps[0].job(&pb.JobSpec{Kind: "remove-replica", ShardId: last.ShardId, FromNode: uint64(p.store())})
+		}
+		applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: k001/}, may: [read, write]}]}\n")
+		shop := ca.Client("shop")
+		db := testutil.Result(openDB(testContext(t), t, addrs(ps), client.WithTLS(shop.CA, shop.Cert, shop.Key)))(t)
+		defer db.Close()
+		testutil.Result(db.All().Put(testContext(t), []byte("k001/a"), nil))(t)
+		ps[2].halt()
+
+		tx := testutil.Result(db.Begin(testContext(t)))(t)
+		defer tx.Rollback()
+		testutil.Result(tx.Get([]byte("k001/a")))(t)
 	})
 }

@@ -16,24 +16,29 @@ import (
 // Responding probes the shards of some spans, and returns the spans without those shards that take much longer than the others. It fails
 // with an *Error, or with the error of ctx.
 func (r *Router) Responding(ctx context.Context, spans wire.Spans) (wire.Spans, error) {
-	responding, _, err := r.probeShards(ctx, spans, wire.ProbeOp(false), silenceGrace, func(*wire.Response) {})
+	responding, _, err := r.probeShards(ctx, spans, wire.ProbeOp(false), silenceGrace, nil, func(*wire.Response) {})
 	return responding, err
 }
 
 var errSilence = errors.New("no further shard responds")
 
 // probeShards probes the shards of some spans, and calls found with one response at a time. It gives the others up when none has
-// responded for a while.
+// responded for a grace period. The awaited shards come first, and get the time for a failover.
 func (r *Router) probeShards(
-	ctx context.Context, spans wire.Spans, op wire.Op, grace time.Duration, found func(*wire.Response),
+	ctx context.Context, spans wire.Spans, op wire.Op, grace time.Duration, awaited func(*base.Descriptor) bool, found func(*wire.Response),
 ) (responding, silent wire.Spans, err error) {
-	var pieces []wire.Span
+	var first, last []wire.Span
 	for rt, err := range r.piecesOf(ctx, spans) {
-		if err != nil {
+		switch {
+		case err != nil:
 			return nil, nil, err
+		case awaited != nil && awaited(rt.desc):
+			first = append(first, rt.Span)
+		default:
+			last = append(last, rt.Span)
 		}
-		pieces = append(pieces, rt.Span)
 	}
+	pending := len(first)
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
 	silence := time.AfterFunc(math.MaxInt64, func() { end(errSilence) }) // each response sets it
@@ -43,7 +48,7 @@ func (r *Router) probeShards(
 	var slowest time.Duration
 	var probes sync.WaitGroup
 	slots := make(chan struct{}, inFlight)
-	probe := func(rest wire.Span) (start []byte) { // the shard may have been split
+	probe := func(rest wire.Span, awaited bool) (start []byte) { // the shard may have been split
 		req := request{clip: true, lo: rest.Start, hi: rest.End}
 		op := op
 		op.Key, op.Value = rest.Start, rest.End
@@ -60,14 +65,21 @@ func (r *Router) probeShards(
 		found(&req.response)
 		responding = append(responding, wire.Span{Start: rest.Start, End: req.call.op.Value})
 		slowest = max(slowest, time.Since(req.start))
-		silence.Reset(grace + 2*slowest)
+		if awaited && !rest.Contains(req.call.op.Value) {
+			pending--
+		}
+		if pending > 0 {
+			silence.Reset(r.failoverTimeout() + 2*slowest)
+		} else {
+			silence.Reset(grace + 2*slowest)
+		}
 		return req.call.op.Value
 	}
-	for _, rest := range pieces {
+	for i, rest := range append(first, last...) {
 		slots <- struct{}{}
 		probes.Go(func() {
 			for rest.Contains(rest.Start) {
-				rest.Start = probe(rest)
+				rest.Start = probe(rest, i < len(first))
 			}
 			<-slots
 		})

@@ -18,15 +18,10 @@ import (
 // How the nodes learn that a reader goes on, and that it has ended (docs/design/reads.md). Failures of these requests
 // are ignored. They show when a read needs the old rows.
 
-// KeepersOf returns the nodes to pass to KeepReader for a reader that begins now. It is nil in a small cluster, unless a token lists
-// the Unraised nodes after it, which a node of 0.7.0 would take for the only keepers.
+// KeepersOf returns the nodes to pass to KeepReader for a reader that begins now. It is nil in a small cluster.
 func (r *Router) KeepersOf(ctx context.Context, s *State) []base.StoreID {
-	all := r.members()
-	switch {
-	case len(all) == 0 || len(all) > fewNodes:
+	if n := len(r.members()); n == 0 || n > fewNodes {
 		return r.nodesOf(ctx, wire.Spans{s.Span})
-	case len(s.Unraised) > 0:
-		return slices.Sorted(slices.Values(all))
 	}
 	return nil
 }

@@ -25,11 +25,10 @@ type State struct {
 	Issuer uint32
 	// Standby says that the version lies between two steps of a standby.
 	Standby bool
-	// Missing is a node that has not contributed to the version, or 0. Silent covers such shards.
+	// Missing is a node that has not contributed to the version and may be the only voter of a shard, or 0.
 	Missing base.StoreID
-	Silent  wire.Spans
-	// Unraised are nodes whose floors may be below the version. A Silent shard, or one of Missing alone, may then have later writes (T24).
-	Unraised []base.StoreID
+	// Silent has the shards that have not responded. They may have writes that the version lacks, or later ones below it (T24).
+	Silent wire.Spans
 	// Unconfirmed has Rows only in the token of a first page from a node of 0.7.0. Nothing may be read there before Router.Confirm.
 	Unconfirmed Read
 
@@ -92,15 +91,15 @@ func (w when) dropExpired(p *page, wanted bool) {
 	p.rows = rows
 }
 
-// check fails if a State may lack an acknowledged write of the keys from key up to end, unless the result of their read is still the
-// present one. end is nil for one key. It also fails if the State may have a later write, or if the result is the first sign of a
-// standby, as when the one node that knows of it has given no timestamp.
+// check fails for a read of the keys from key up to end in a Silent shard. end is nil for one key. In a shard of the Missing node alone,
+// it accepts only a result that is still the present one. It also fails if the result is the first sign of a standby, as when the one
+// node that knows of it has given no timestamp.
 func (r *Router) check(s *State, key, end []byte, lag wire.Lag, flags uint8) error {
 	if isStandby(flags) && !s.Standby {
 		return fmt.Errorf("%w: the read began before it knew that the cluster is a standby", ErrHistoryLost)
 	}
-	present, complete := lag != 0, s.Missing == 0 && len(s.Silent) == 0
-	if complete || present && len(s.Unraised) == 0 {
+	complete := s.Missing == 0 || lag != 0
+	if complete && len(s.Silent) == 0 {
 		return nil
 	}
 	keys := wire.SpanOf(key)
@@ -109,9 +108,8 @@ func (r *Router) check(s *State, key, end []byte, lag wire.Lag, flags uint8) err
 	}
 	e := r.cache.at(key)
 	otherVoter := func(rep base.ReplicaDesc) bool { return rep.Role != base.RoleLearner && rep.Store != s.Missing }
-	responded := e != nil && slices.ContainsFunc(e.desc.Replicas, otherVoter) && !s.Silent.Meets(wire.Spans{keys})
-	raised := e != nil && !s.dependsOnUnraised(e.desc)
-	if responded || present && raised {
+	complete = complete || e != nil && slices.ContainsFunc(e.desc.Replicas, otherVoter)
+	if complete && !s.Silent.Meets(wire.Spans{keys}) {
 		return nil
 	}
 	return &Error{Op: wire.OpGet, Key: key, Kind: ErrUnavailable, Reason: errors.New("the shard did not respond when the transaction began")}

@@ -15,8 +15,8 @@ import (
 // How a read gets its State (docs/design/atomic.md#choosing-the-version). Every version begins as a choice, from one of three sources:
 //
 //   - The nodes. An acknowledged write is in the logs of a quorum. So the highest timestamp of all nodes but one includes it, unless that
-//     node is the only voter of its shard (T12).
-//   - Probes of the leaders, if more nodes are missing, or if the range has fewer shards than a large cluster has nodes.
+//     node is the only voter of its shard (T12). The others rule that out by showing that they lead all shards.
+//   - Probes of the leaders, if the nodes do not suffice, or if the range has fewer shards than a large cluster has nodes.
 //   - The results of reads of the present, which the caller needs anyway. Such a version needs no floors: its reader has all its rows
 //     before it responds, stays in one shard, or confirms its reads at the end.
 //
@@ -64,8 +64,9 @@ type choice struct {
 	nodes   []base.StoreID // that may lead the spans, and have their history; see nodesToAsk
 	floor   uint64         // all later writes of the spans get higher versions
 	trusted uint64         // the highest version that the Issuer confirms
-	leaders []base.StoreID // that the nodes have last listed
+	last    nodeTimes      // the latest responses of the nodes
 	probed  bool           // the version is from probes
+	denied  bool           // the caller may not probe
 	visible uint64         // the lowest wire.NodeTime.Visible, if all nodes have responded
 }
 
@@ -85,9 +86,6 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 	if version := need.Version; version != 0 {
 		c, err := r.choose(ctx, spans, Need{}) // a node with a slow clock needs to know who can confirm the version
 		c.Version, c.Due, c.earlier = version, min(c.Due, dueOf(version)), wire.NoChange
-		if len(c.Unraised) == 0 {
-			c.Missing, c.Silent = 0, nil
-		}
 		return c, err
 	}
 	c := r.newChoice(spans)
@@ -98,15 +96,8 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 		err = c.fromInstant(ctx)
 	case need.askLeader && !r.hasShards(ctx, spans, 2):
 		err = c.fromLeader(ctx)
-	case c.suitsNodes(ctx):
-		if !c.fromNodes(ctx) {
-			err = c.fromProbes(ctx, true)
-		}
-	default:
-		err = c.fromProbes(ctx, true)
-		if errors.Is(err, ErrDenied) && c.fromNodes(ctx) { // a timestamp needs no grant
-			err = nil
-		}
+	case !c.suitsNodes(ctx) || !c.fromNodes(ctx):
+		err = c.ifDenied(ctx, c.fromProbes(ctx, true), c.fromNodes)
 	}
 	if err != nil {
 		return c, c.hideBoundary(err)
@@ -172,8 +163,20 @@ func (c *choice) fromNodes(ctx context.Context) bool {
 	}
 	c.probed, c.Silent = false, nil // probes may have failed
 	c.takeTimes(t)
-	if len(t.missing) == 1 {
-		c.Missing = t.missing[0]
+	if len(t.missing) == 0 {
+		return true
+	}
+	c.Missing = t.missing[0]
+	if c.need.Validated {
+		return true
+	}
+	defer c.r.keepFirstPage(ctx, &c.State)()
+	if !c.raiseNodes(ctx) {
+		return false
+	}
+	c.takeTimes(c.last)
+	if !c.last.unlisted {
+		c.Missing = 0
 	}
 	return true
 }
@@ -189,8 +192,10 @@ type nodeTimes struct {
 	issuer  uint32 // has given Trusted
 	floor   uint64 // the lowest
 	standby bool
-	missing []base.StoreID // if there are any, floor and Visible are 0
-	leaders []base.StoreID // see wire.LeadersOf
+	missing []base.StoreID // if there are any, Visible is 0, and so is floor unless the others cover all shards
+	leaders wire.Leaders
+	// listed says that the request has asked for the leaders, and unlisted that a response has none, as from a node of 0.7.0.
+	listed, unlisted bool
 }
 
 // askNodes sends a request of the mode Timestamp to the nodes. It waits for the last ones at least for grace, and not at all for one that
@@ -202,8 +207,10 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 	}
 	nodes, raises := c.nodesToAsk(ctx), op.At != 0
 	all := nodeTimes{Wall: math.MaxUint64, Visible: math.MaxUint64, floor: math.MaxUint64, missing: slices.Clone(nodes)}
+	renewal, _ := wire.RenewalOf(&op)
+	all.listed = renewal.ListsLeaders
 	began, responses, pending := time.Now(), make(chan response, len(nodes)), 0
-	skipped := slices.IndexFunc(nodes, func(n base.StoreID) bool { return c.r.shunned.has(n) && !slices.Contains(c.leaders, n) })
+	skipped := slices.IndexFunc(nodes, func(n base.StoreID) bool { return c.r.shunned.has(n) && !slices.Contains(c.last.leaders.Followed, n) })
 	for i, node := range nodes {
 		if i != skipped || len(nodes) == 1 {
 			pending++
@@ -236,8 +243,12 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 		}
 	}
 	if len(all.missing) > 0 {
-		all.floor, all.Visible = 0, 0
+		all.Visible = 0
 	}
+	if !all.coverAll() {
+		all.floor = 0
+	}
+	c.last = all
 	return all
 }
 
@@ -253,7 +264,7 @@ func (all *nodeTimes) add(node base.StoreID, op *wire.Op, resp *wire.Response) b
 	all.Logged, all.LastPeer = max(all.Logged, t.Logged), max(all.LastPeer, t.LastPeer)
 	all.Wall, all.Visible = min(all.Wall, t.Wall), min(all.Visible, t.Visible)
 	all.floor, all.standby = min(all.floor, t.FloorAfter(op)), all.standby || isStandby(resp.Flags)
-	all.leaders = append(all.leaders, wire.LeadersOf(resp)...)
+	all.unlisted = !all.leaders.Add(resp) || all.unlisted
 	all.missing = slices.DeleteFunc(all.missing, func(n base.StoreID) bool { return n == node })
 	return true
 }
@@ -307,10 +318,16 @@ func (c *choice) fromLeader(ctx context.Context) error {
 // fromProbes takes the version from the leaders of the spans. With wholeNodes, it also includes what they have logged in other shards.
 func (c *choice) fromProbes(ctx context.Context, wholeNodes bool) (err error) {
 	probe := wire.ProbeOp(c.need.Shareable) // such a version follows the clocks
-	c.probed = true
-	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, optionalWaitTimeout, func(resp *wire.Response) { c.takeProbe(resp, wholeNodes) })
-	if len(c.Silent) > 0 {
-		c.floor = 0
+	c.probed, c.Missing, c.floor = true, 0, math.MaxUint64
+	var stop func()
+	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, optionalWaitTimeout, c.awaits, func(resp *wire.Response) {
+		c.takeProbe(resp, wholeNodes)
+		if stop == nil { // the last shard may take longer than the first one keeps its history
+			stop = c.r.keepFirstPage(ctx, &c.State)
+		}
+	})
+	if stop != nil {
+		stop()
 	}
 	return err
 }

@@ -21,7 +21,9 @@ type timestamps struct {
 	nodes       int
 	silent      []base.StoreID
 	silentShard base.ShardID
+	loneShard   base.ShardID // has no replica on the nodes that respond
 	lastPeer    base.StoreID
+	oldNode     base.StoreID // runs 0.7.0
 	due, floor  uint64       // of probes
 	leader      base.StoreID // which the nodes follow until failover
 	failover    time.Time
@@ -34,11 +36,22 @@ func raisesOnly(op *wire.Op) bool {
 	return renewal.End
 }
 
-func (s *timestamps) leaders(op *wire.Op) []base.StoreID {
-	if renewal, _ := wire.RenewalOf(op); renewal.ListsLeaders && time.Now().Before(s.failover) {
-		return []base.StoreID{s.leader}
+// leaders lets node 1 lead all shards after the failover, except for the lone one.
+func (s *timestamps) leaders(node base.StoreID, op *wire.Op) []byte {
+	l := wire.Leaders{All: allKeys().Checksum(), Followed: []base.StoreID{1}}
+	switch renewal, _ := wire.RenewalOf(op); {
+	case !renewal.ListsLeaders, node == s.oldNode:
+		return nil
+	case time.Now().Before(s.failover):
+		l.Followed[0] = s.leader
+	case node == 1:
+		for _, d := range s.shards {
+			if d.Shard != s.loneShard {
+				l.Led += allKeys().Within(d.Start, d.End).Checksum()
+			}
+		}
 	}
-	return nil
+	return l.Append(nil)
 }
 
 func (s *timestamps) Members() (ids []base.StoreID) {
@@ -55,7 +68,7 @@ func (s *timestamps) Send(_ context.Context, to base.StoreID, op *wire.Op, done 
 		return
 	case op.Past == wire.Timestamp && raisesOnly(op):
 		s.raised.Add(1)
-		resp.Payload = wire.NodeTime{Trusted: op.At}.Encode(s.leaders(op)...)
+		resp.Payload = append(wire.NodeTime{Trusted: op.At}.Encode(), s.leaders(to, op)...)
 	case op.Past == wire.Timestamp:
 		s.asked.Add(1)
 		resp.Payload = wire.NodeTime{Logged: 10 * uint64(to), Trusted: 10 * uint64(to), LastPeer: s.lastPeer}.Encode()
@@ -79,6 +92,7 @@ func TestWhereAVersionComesFrom(t *testing.T) {
 	}{
 		"all nodes":              {&timestamps{nodes: 3}, 30, 3, 0, 0},
 		"all nodes but one":      {&timestamps{nodes: 3, silent: []base.StoreID{3}}, 20, 2, 0, 2 * silenceGrace},
+		"a node of 0.7.0 leads":  {&timestamps{nodes: 3, silent: []base.StoreID{3}, oldNode: 1}, 20, 2, 0, 2 * silenceGrace},
 		"two nodes are silent":   {&timestamps{nodes: 5, silent: []base.StoreID{4, 5}}, 1000, 3, 2, silenceGrace},
 		"a node is unknown":      {&timestamps{nodes: 3, lastPeer: 4}, 1000, 3, 2, 0},
 		"few shards, many nodes": {&timestamps{nodes: 1000}, 1000, 0, 2, 0},
@@ -332,6 +346,53 @@ func TestAShardThatWasSilentGivesNoOldRows(t *testing.T) {
 		testutil.Result(p.Get(t.Context(), [][]byte{key(0)}))(t)
 		if _, err := p.Get(t.Context(), [][]byte{key(1)}); !errors.Is(err, ErrUnavailable) {
 			t.Errorf("%v, want ErrUnavailable", err)
+		}
+	})
+}
+
+// The descriptors say nothing of it, as if the shard had got new replicas since.
+func TestAShardOfAMissingNodeAloneGivesNoRows(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &timestamps{world: newWorld(0, 1), nodes: 4, silent: []base.StoreID{4}, silentShard: 3, loneShard: 3}
+		r := New(Config{Directory: s, Sender: s})
+		p := testutil.Result(r.OpenPast(t.Context(), allKeys(), Need{}))(t)
+		defer p.Close()
+		s.silentShard = 0
+		testutil.Result(p.Get(t.Context(), [][]byte{key(0)}))(t)
+		if _, err := p.Get(t.Context(), [][]byte{key(1)}); !errors.Is(err, ErrUnavailable) {
+			t.Errorf("%v, want ErrUnavailable", err)
+		}
+	})
+}
+
+// zoneLost is a cluster in which the nodes 4 and 5 have just crashed. They are the quorum of all shards but the last two, and the last
+// one needs a failover.
+type zoneLost struct{ timestamps }
+
+func (s *zoneLost) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Response, error)) {
+	last := s.shards[len(s.shards)-1].Shard
+	if op.Past != wire.PastProbe || op.Shard == last-1 || op.Shard == last && time.Now().After(s.failover) {
+		s.timestamps.Send(ctx, to, op, done)
+	} else if op.Shard == last {
+		done(wire.Response{Code: wire.NotLeader}, nil)
+	}
+}
+
+func TestProbesWaitForTheShardsThatHaveAQuorum(t *testing.T) {
+	splits := make([]int, inFlight+10)
+	for i := range splits {
+		splits[i] = i + 1
+	}
+	synctest.Test(t, func(t *testing.T) {
+		s := &zoneLost{timestamps{world: newWorld(0, splits...), nodes: 5, silent: []base.StoreID{4, 5}}}
+		s.failover = time.Now().Add(2 * time.Second)
+		healthy := len(s.shards) - 2
+		for _, d := range s.shards[:healthy] {
+			d.Replicas[1].Store, d.Replicas[2].Store = 4, 5
+		}
+		state := testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{}))(t)
+		if len(state.Silent) != 1 || string(state.Silent[0].End) != string(s.shards[healthy].Start) {
+			t.Errorf("%q are silent", state.Silent)
 		}
 	})
 }

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -60,27 +61,34 @@ func (s *Store) timestamp(op *wire.Op) wire.Response {
 	}
 	// A restart forgets the floor. The next process writes above its clock, its ceiling, and the floors of those who elect it.
 	t.Visible = shared.Visible(max(max(t.Wall, 1)-1, min(shared.Floor(), t.Ceiling)))
-	var leaders []base.StoreID
+	var leaders []byte
 	if renewal.ListsLeaders {
-		leaders = s.leaders()
+		leaders = s.leaders(op.Readable).Append(nil)
+		t.Logged = shared.Logged() // the store may just have been elected
 	}
-	resp.Payload = t.Encode(leaders...)
+	resp.Payload = append(t.Encode(), leaders...)
 	return resp
 }
 
-// leaders returns the stores that the replicas follow, and 0 if one knows no leader. A replica forgets its leader before it votes. So
-// after a floor was raised, each vote either shows here or carries that floor (T24).
-func (s *Store) leaders() (stores []base.StoreID) {
+// leaders says who leads the replicas. A replica forgets its leader before it votes. So after a floor was raised, each vote either shows
+// here or carries that floor (T24).
+func (s *Store) leaders(readable *wire.Spans) (all wire.Leaders) {
+	keys, now := *cmp.Or(readable, &wire.Spans{wire.UserSpan(nil, nil)}), s.clock.Boot()
+	all.All = keys.Checksum()
 	for _, r := range s.replicas.unordered() {
 		l := *r.lead.Load()
 		if l.leader == 0 {
 			l.store = 0 // and not the target of a transfer
 		}
-		if !slices.Contains(stores, l.store) {
-			stores = append(stores, l.store)
+		if !slices.Contains(all.Followed, l.store) {
+			all.Followed = append(all.Followed, l.store)
+		}
+		if l.leads && (!s.hasLeases() || r.leaseAt(now) != nil) { // a leader that was paused may not know yet that it is deposed
+			d := r.desc.Load()
+			all.Led += keys.Within(d.Start, d.End).Checksum()
 		}
 	}
-	return stores
+	return all
 }
 
 // probe answers a wire.PastProbe.

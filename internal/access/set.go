@@ -144,6 +144,14 @@ func (r *Rights) spans(verb Verb) []Keys {
 	return nil // several verbs at once, or none
 }
 
+// Readable returns the keys that the grants allow to read, in ascending order. The caller must not change them.
+func (r *Rights) Readable() []Keys {
+	if r == nil {
+		return nil
+	}
+	return r.spans(Read)
+}
+
 // Hull returns the smallest interval that has every key of in with which the principal may do anything; false if there is
 // none. Its ends are those of grants or of in.
 func (r *Rights) Hull(in Keys) (Keys, bool) { return r.hull(in, false) }

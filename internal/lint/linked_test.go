@@ -25,7 +25,7 @@ var clientModules = map[string]string{
 	"github.com/prometheus/common":        "client_golang needs it",
 	"github.com/prometheus/procfs":        "client_golang needs it",
 	"github.com/beorn7/perks":             "client_golang needs it",
-	"github.com/cespare/xxhash/v2":        "client_golang and OpenTelemetry need it",
+	"github.com/cespare/xxhash/v2":        "checksums of spans; client_golang and OpenTelemetry need it too",
 	"github.com/munnerz/goautoneg":        "client_golang needs it",
 	"github.com/pandatix/go-abnf":         "client_golang needs it",
 

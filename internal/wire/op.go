@@ -98,6 +98,8 @@ type Op struct {
 	Anchored bool
 	// Trace is the span that sends the operation, if that is sampled. It is no part of the encoding; see OpTraceContext.
 	Trace *TraceContext
+	// Readable has the keys that the sender of a Renewal with ListsLeaders may read, or is nil for all. It is no part of the encoding.
+	Readable *Spans
 	// After is the version above which a write must commit. It is no part of the encoding; see Seen.
 	After Seen
 	// Began is the timestamp at which a read first had to wait at this node, or 0. It is no part of the encoding either.

@@ -125,26 +125,45 @@ type NodeTime struct {
 
 const nodeTimeSize = 48
 
-// Encode returns the payload. The leaders are for LeadersOf.
-func (t NodeTime) Encode(leaders ...base.StoreID) []byte {
+// Encode returns the payload.
+func (t NodeTime) Encode() []byte {
 	b := binary.BigEndian.AppendUint64(make([]byte, 0, nodeTimeSize), t.Logged)
 	b = binary.BigEndian.AppendUint64(b, t.Trusted)
 	b = binary.BigEndian.AppendUint64(b, t.Wall)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.LastPeer))
 	b = binary.BigEndian.AppendUint64(b, t.Ceiling)
-	b = binary.BigEndian.AppendUint64(b, t.Visible)
-	for _, node := range leaders {
+	return binary.BigEndian.AppendUint64(b, t.Visible)
+}
+
+// Leaders follows the NodeTime in the response to a Renewal with ListsLeaders.
+type Leaders struct {
+	// All is the Spans.Checksum of the user keys that the caller may read. Led is that of the part which the node leads.
+	All, Led uint64
+	// Followed has the nodes that lead the node's replicas. 0 stands for any node.
+	Followed []base.StoreID
+}
+
+// Append appends the encoding to that of a NodeTime.
+func (l Leaders) Append(b []byte) []byte {
+	b = binary.AppendUvarint(binary.AppendUvarint(b, l.All), l.Led)
+	for _, node := range l.Followed {
 		b = binary.AppendUvarint(b, uint64(node))
 	}
 	return b
 }
 
-// LeadersOf returns the nodes that a response with a NodeTime names as the leaders of its node's replicas. 0 stands for any node.
-func LeadersOf(resp *Response) (leaders []base.StoreID) {
-	for in := (Reader{Rest: resp.Payload[nodeTimeSize:]}); len(in.Rest) > 0 && in.Err == nil; {
-		leaders = append(leaders, base.StoreID(in.Uvarint()))
+// Add adds the Leaders in a response with a NodeTime, and reports whether it has any.
+func (l *Leaders) Add(resp *Response) bool {
+	in := Reader{Rest: resp.Payload[nodeTimeSize:]}
+	if len(in.Rest) == 0 {
+		return false
 	}
-	return leaders
+	l.All = in.Uvarint()
+	l.Led += in.Uvarint()
+	for len(in.Rest) > 0 && in.Err == nil {
+		l.Followed = append(l.Followed, base.StoreID(in.Uvarint()))
+	}
+	return true
 }
 
 // FloorAfter returns a version above which the node writes once it has responded to op, also after a restart.

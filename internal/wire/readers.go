@@ -43,7 +43,7 @@ type Renewal struct {
 	Paged bool
 	// Durable delays the response until the node has synced a ceiling of at least Version.
 	Durable bool
-	// ListsLeaders asks for what LeadersOf returns.
+	// ListsLeaders asks for the Leaders.
 	ListsLeaders bool
 }
 

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -103,12 +105,23 @@ func (ss Spans) Meets(other Spans) bool {
 
 // Within returns the keys of the set that lie in [lo, hi).
 func (ss Spans) Within(lo, hi []byte) (out Spans) {
-	for _, s := range ss {
+	for _, s := range ss.from(lo) {
+		if string(s.Start) >= string(hi) {
+			break
+		}
 		if part, ok := s.Within(lo, hi); ok {
 			out = append(out, part)
 		}
 	}
 	return out
+}
+
+// Checksum identifies the set. The checksums of sets that share no key add up to that of their union.
+func (ss Spans) Checksum() (sum uint64) {
+	for _, s := range ss {
+		sum += xxhash.Sum64(s.End) - xxhash.Sum64(s.Start)
+	}
+	return sum
 }
 
 // Without returns the keys of the set that are not in other.

@@ -41,8 +41,9 @@
 // The model leaves out raft and leases (see package leasemodel): a lease check is always right, a split or a freeze takes
 // one step, and a timestamp knows the highest version of an entry. Followers serve no reads (C6). No TTL is extended, and
 // the history is never lost (T13). Nodes accept any version of a read, and a reader gives up where
-// the product would go on without a silent shard. T23 is checked without intents. An opening and a scan of stamped keys take one
-// step. Claims, which only serve fairness, counters, and the Begin of a caller that may read only a part of its range are left out.
+// the product would go on without a silent shard. No shard has only one voter, so the nodes need not show that they lead all shards.
+// T23 is checked without intents. An opening and a scan of stamped keys take one step. Claims, which only serve fairness, counters,
+// and the Begin of a caller that may read only a part of its range are left out.
 //
 // SHARDD_WALKS=n sets the number of walks, SHARDD_SEED=n runs one, SHARDD_TRACE=1 shows all of one that failed.
 package atomicmodel

@@ -136,6 +136,7 @@ type Server struct {
 	readers   sync.WaitGroup // of streams, and what runs their Gets and scans
 	gets      coldness
 	renewals  renewals
+	silences  silences
 	refuse    chan struct{}
 	scans     *scanqueue.Queue
 }
@@ -230,7 +231,7 @@ func (c *calls) wait() <-chan struct{} {
 
 // Authorizer decides what the client of one stream may do. Its methods may be called at the same time.
 type Authorizer interface {
-	// Denied says why the client may not do an operation, "" if it may. The operation is valid.
+	// Denied says why the client may not do an operation, "" if it may. The operation is valid. Denied also sets its Readable.
 	Denied(op *wire.Op) string
 	// Redact takes out of a response what the client may not know.
 	Redact(resp *wire.Response)

@@ -2,6 +2,7 @@ package serve
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"hash/crc32"
@@ -13,7 +14,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -23,51 +23,21 @@ import (
 // in place of the node, so any node can serve the next read:
 //
 //	u8 stateToken | u8 keeper, plus onStandby | uvarints: reader, version, due, issuer, missing, rows and version of the unconfirmed page |
-//	6 x bytes: span, silent, unconfirmed | uvarints: nodes, then the unraised nodes plus unraisedBit |
-//	u32 CRC-32 of the cluster id and all that
+//	6 x bytes: span, silent, unconfirmed | uvarints: nodes | u32 CRC-32 of the cluster id and all that
 //
+// Without such a page, the checksum of the silent shards stands in place of its version.
 // Like a read token, it proves no right. The nodes refuse a version that lies in the future.
 type readState struct {
 	router.State
 	reader uint64 // under which the nodes keep the history
 	keeper keeper
 	nodes  []base.StoreID // that keep it, also after its shards have moved; see Router.KeepersOf
+	silent silence
 }
 
 // name gives a state its reader.
-func (s *readState) name(ctx context.Context, m *Member) {
-	s.reader, s.nodes = rand.Uint64()|1, m.Router.KeepersOf(ctx, &s.State)
-	if rights, ok := ctx.Value(rightsKey{}).(*access.Rights); ok && len(s.Silent) > 0 {
-		s.Silent = wire.Spans{widenToRights(s.Silent.Hull(), s.Span, rights)}
-	}
-}
-
-type rightsKey struct{}
-
-// WithRights returns the context of a caller that may not know all keys. Its state tokens show no key that it may not read.
-func WithRights(ctx context.Context, r *access.Rights) context.Context {
-	return context.WithValue(ctx, rightsKey{}, r)
-}
-
-// widenToRights moves the bounds of some shards outwards until they meet keys that the caller may read, or the bounds of its request.
-// Shards begin at the keys of real rows.
-func widenToRights(shards, asked wire.Span, r *access.Rights) wire.Span {
-	readable := func(start, end []byte) (wire.Span, bool) {
-		keys := access.Keys{From: start[1:]}
-		if end[0] == base.SpaceUser {
-			keys.To = end[1:]
-		}
-		hull, ok := r.ReadHull(keys)
-		return wire.UserSpan(hull.From, hull.To), ok && bytes.Compare(start, end) < 0
-	}
-	wide := asked
-	if below, ok := readable(asked.Start, shards.Start); ok {
-		wide.Start = below.End
-	}
-	if above, ok := readable(shards.End, asked.End); ok {
-		wide.End = above.Start
-	}
-	return wide
+func (k *kvService) name(ctx context.Context, m *Member, s *readState) {
+	s.reader, s.nodes, s.silent = rand.Uint64()|1, m.Router.KeepersOf(ctx, &s.State), k.s.silences.add(ctx, &s.State)
 }
 
 // keeper says what renews and ends a readState.
@@ -82,16 +52,13 @@ const (
 // onStandby is the bit of router.State.Standby.
 const onStandby = 0x80
 
-// unraisedBit marks a node of router.State.Unraised.
-const unraisedBit = 1 << 32
-
 func (s *readState) encode(cluster base.ClusterID) []byte {
 	b := []byte{byte(stateToken), byte(s.keeper)}
 	if s.Standby {
 		b[1] |= onStandby
 	}
-	first, silent := &s.Unconfirmed, s.Silent.Hull()
-	for _, n := range []uint64{s.reader, s.Version, s.Due, uint64(s.Issuer), uint64(s.Missing), uint64(first.Rows), first.Version} {
+	first, silent, last := &s.Unconfirmed, s.silent.hull, cmp.Or(s.Unconfirmed.Version, s.silent.checksum)
+	for _, n := range []uint64{s.reader, s.Version, s.Due, uint64(s.Issuer), uint64(s.Missing), uint64(first.Rows), last} {
 		b = binary.AppendUvarint(b, n)
 	}
 	for _, key := range [][]byte{s.Span.Start, s.Span.End, silent.Start, silent.End, first.Key, first.End} {
@@ -99,9 +66,6 @@ func (s *readState) encode(cluster base.ClusterID) []byte {
 	}
 	for _, node := range s.nodes {
 		b = binary.AppendUvarint(b, uint64(node))
-	}
-	for _, node := range s.Unraised {
-		b = binary.AppendUvarint(b, uint64(node)|unraisedBit)
 	}
 	return binary.BigEndian.AppendUint32(b, checksumIn(cluster, b))
 }
@@ -129,16 +93,13 @@ func parseState(token []byte) (s readState, ok bool) {
 	s.keeper, s.reader, s.Version, s.Due = keeper(token[1]&^onStandby), in.Uvarint(), in.Uvarint(), in.Uvarint()
 	s.Issuer, s.Missing, first.Rows, first.Version = uint32(in.Uvarint()), base.StoreID(in.Uvarint()), uint32(in.Uvarint()), in.Uvarint()
 	s.Span = wire.Span{Start: in.Bytes(), End: in.Bytes()}
-	if silent := (wire.Span{Start: in.Bytes(), End: in.Bytes()}); len(silent.Start) > 0 {
-		s.Silent = wire.Spans{silent}
+	s.silent.hull = wire.Span{Start: in.Bytes(), End: in.Bytes()}
+	if first.Rows == 0 {
+		s.silent.checksum, first.Version = first.Version, 0
 	}
 	first.Key, first.End = in.Bytes(), in.Bytes()
 	for len(in.Rest) > 0 && in.Err == nil {
-		if node := base.StoreID(in.Uvarint()); node < unraisedBit {
-			s.nodes = append(s.nodes, node)
-		} else {
-			s.Unraised = append(s.Unraised, node-unraisedBit)
-		}
+		s.nodes = append(s.nodes, base.StoreID(in.Uvarint()))
 	}
 	valid := func(keys wire.Span) bool {
 		users := wire.Spans{{Start: base.UserKey(nil), End: base.UserEnd()}}
@@ -167,6 +128,7 @@ func (k *kvService) stateOf(ctx context.Context, m *Member, o *pb.ReadOptions, s
 	if !(wire.Spans{s.Span}).Covers(span) {
 		return s, invalid("the read has keys outside the range of its state token: begin with a wider range")
 	}
+	s.Silent = k.s.silences.find(s.silent)
 	k.keepIfDue(ctx, m, &s)
 	if err := m.Router.Confirm(withScanOwner(ctx), &s.State); err != nil {
 		return s, statusOf(err)
@@ -196,7 +158,7 @@ func (k *kvService) tokenAfterPage(ctx context.Context, m *Member, s *readState,
 	case !more, s.Version == 0:
 		return nil
 	case s.reader == 0:
-		s.name(ctx, m)
+		k.name(ctx, m, s)
 		s.keep(ctx, m, wire.Renewal{BestEffort: true})
 	}
 	return s.encode(m.Cluster)
@@ -262,7 +224,7 @@ func (k *kvService) Begin(ctx context.Context, req *pb.BeginRequest) (*pb.BeginR
 	if err := k.confirmIn(ctx, m.Router, &s.State, reads); err != nil {
 		return nil, err
 	}
-	s.name(ctx, m)
+	k.name(ctx, m, &s)
 	if req.Version != 0 {
 		s.keep(ctx, m, wire.Renewal{Borrowed: true})
 	} else {

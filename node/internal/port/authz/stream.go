@@ -89,6 +89,9 @@ func (g *streamAuthorizer) Denied(op *wire.Op) string {
 	if r.unrestricted() {
 		return ""
 	}
+	if renewal, _ := wire.RenewalOf(op); renewal.ListsLeaders {
+		op.Readable = new(serve.Readable(r.rights))
+	}
 	d := deniedOp(r.rights, op)
 	if d.verb == 0 {
 		return ""
