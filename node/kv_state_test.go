@@ -2,7 +2,9 @@ package node
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"regexp"
@@ -414,7 +416,10 @@ func TestATokenRefusesOnlyTheShardsThatWereSilent(t *testing.T) {
 		c.begin(&pb.BeginRequest{}) // the node now knows all shards
 		ps[3].halt()
 		ps[4].halt()
-		time.Sleep(5 * time.Second) // until the other shards have leaders
+		eventually(t, "the healthy shard takes writes", func(ctx context.Context) error {
+			_, err := c.writer.Put(ctx, &pb.PutRequest{Key: []byte(between + "/")})
+			return err
+		})
 
 		read := &pb.ReadOptions{StateToken: c.begin(&pb.BeginRequest{})}
 		c.commit(codes.OK, nil, putStep(between, "2"))
@@ -481,29 +486,48 @@ func TestAStateTokenShowsNoKeyOutsideTheGrants(t *testing.T) {
 	})
 }
 
-func TestALostShardOutsideItsGrantsDoesNotStopAGoClient(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T) {
-		ca := pkitest.New(t, base.ClusterID{})
-		var ps []*proc
-		for id := base.StoreID(1); id <= 3; id++ {
-			ps = append(ps, newProc(t, fmt.Sprint(id)).withTLS(ca, id, "").start())
-		}
-		initAll(t, ps[0], ps, 3)
-		settled(t, ps[0], 3)
-		testutil.Result(ps[0].admin().ApplyZones(testContext(t), &pb.ApplyZonesRequest{Yaml: "defaults: {replicas: 1}"}))(t)
-		last := testutil.Result(userShards(testContext(t), ps[0]))(t)[2]
-		for _, p := range ps[:2] {
-			ps[0].job(&pb.JobSpec{Kind: "remove-replica", ShardId: last.ShardId, FromNode: uint64(p.store())})
-		}
-		applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: k001/}, may: [read, write]}]}\n")
-		shop := ca.Client("shop")
-		db := testutil.Result(openDB(testContext(t), t, addrs(ps), client.WithTLS(shop.CA, shop.Cert, shop.Key)))(t)
-		defer db.Close()
-		testutil.Result(db.All().Put(testContext(t), []byte("k001/a"), nil))(t)
-		ps[2].halt()
+// The last shard has its only voter on a node that is down at Begin. The client may read that shard at the end.
+func TestAGoClientWithFewGrantsRefusesOnlyALostShard(t *testing.T) {
+	const healthy, both = "{on: {prefix: k001/}, may: read}", "{on: {prefix: k001/}, may: read}, {on: {prefix: k002/}, may: read}"
+	for name, c := range map[string]struct {
+		grants   string
+		noLeases bool
+	}{"granted later": {healthy, false}, "granted before": {both, false}, "without leases": {healthy, true}} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			ca := pkitest.New(t, base.ClusterID{})
+			var ps []*proc
+			for id := base.StoreID(1); id <= 3; id++ {
+				p := newProc(t, fmt.Sprint(id))
+				p.tune = func(cfg *Config) { cfg.Settings.NoLeases = c.noLeases }
+				ps = append(ps, p.withTLS(ca, id, "").start())
+			}
+			initAll(t, ps[0], ps, 3)
+			settled(t, ps[0], 3)
+			testutil.Result(ps[0].admin().ApplyZones(testContext(t), &pb.ApplyZonesRequest{Yaml: "defaults: {replicas: 1}"}))(t)
+			last := testutil.Result(userShards(testContext(t), ps[0]))(t)[2]
+			for _, p := range ps[:2] {
+				ps[0].job(&pb.JobSpec{Kind: "remove-replica", ShardId: last.ShardId, FromNode: uint64(p.store())})
+			}
+			applyRights(t, ps[0], "  - {name: shop, grants: ["+c.grants+"]}\n")
+			admin, shop := unaryCaller{t, ps, ps[0].kv(), ps[0].kv()}, ca.Client("shop")
+			admin.commit(codes.OK, nil, putStep("k001/a", "1"), putStep("k002/a", "1"))
+			db := testutil.Result(openDB(testContext(t), t, addrs(ps), client.WithTLS(shop.CA, shop.Cert, shop.Key)))(t)
+			defer db.Close()
+			ps[2].halt()
+			eventually(t, "the healthy shard takes writes", func(ctx context.Context) error {
+				_, err := admin.writer.Put(ctx, &pb.PutRequest{Key: []byte("k001/b")})
+				return err
+			})
 
-		tx := testutil.Result(db.Begin(testContext(t)))(t)
-		defer tx.Rollback()
-		testutil.Result(tx.Get([]byte("k001/a")))(t)
-	})
+			tx := testutil.Result(db.Begin(testContext(t)))(t)
+			defer tx.Rollback()
+			testutil.Result(tx.Get([]byte("k001/a")))(t)
+			ps[2].start().ready()
+			applyRights(t, ps[0], "  - {name: shop, grants: ["+both+"]}\n")
+			testutil.Result(db.All().Get(testContext(t), []byte("k002/a")))(t)
+			if _, err := tx.Get([]byte("k002/a")); !errors.Is(err, client.ErrUnavailable) {
+				t.Errorf("a read of the lost shard: %v", err)
+			}
+		})
+	}
 }

@@ -1,10 +1,8 @@
 package router
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -40,10 +38,7 @@ func (c *choice) raiseFloors(ctx context.Context) error {
 	if !c.probed && c.raiseNodes(ctx) { // otherwise the leaders are few, or have to be asked anyway
 		return nil
 	}
-	open, raise := c.spans.Without(c.Silent), wire.RaisingProbeOp(c.Version, c.Issuer)
-	_, silent, err := c.r.probeShards(ctx, open, raise, optionalWaitTimeout, c.awaits, func(*wire.Response) {})
-	c.Silent = wire.Union(slices.Concat(c.Silent, silent))
-	return c.ifDenied(ctx, err, c.raiseNodes)
+	return c.probe(ctx, wire.RaisingProbeOp(c.Version, c.Issuer), func(*wire.Response) {})
 }
 
 // raiseNodes has the nodes raise their floors, and reports whether that covers all shards. It waits for a failover only while that is
@@ -59,27 +54,22 @@ func (c *choice) raiseNodes(ctx context.Context) bool {
 		}
 		waited, mayHelp := time.Since(began), len(t.missing) == 1 && !(settled && t.failedOver())
 		savesProbes := mayHelp && (!lists || c.r.hasShards(ctx, c.spans, int((waited+silenceGrace)/waitPerProbe)))
-		if waited > c.r.failoverTimeout() || !savesProbes && !c.denied || lists && !ctxutil.Sleep(ctx, silenceGrace) {
+		if waited > c.r.failoverTimeout() || !savesProbes || lists && !ctxutil.Sleep(ctx, silenceGrace) {
 			return false
 		}
 	}
 }
 
-// ifDenied takes the error of some probes. A caller that may not probe has to wait for the nodes, which ask for no grant.
-func (c *choice) ifDenied(ctx context.Context, err error, askNodes func(context.Context) bool) error {
-	if !errors.Is(err, ErrDenied) {
+// probe sends op to the shards that are not Silent yet, and adds those that do not respond.
+func (c *choice) probe(ctx context.Context, op wire.Op, found func(*wire.Response)) error {
+	_, silent, err := c.r.probeShards(ctx, c.spans.Without(c.Silent), op, optionalWaitTimeout, c.awaits, found)
+	c.Silent = wire.Union(slices.Concat(c.Silent, silent))
+	if !errors.Is(err, ErrDenied) || c.last.listed || len(c.last.missing) == 0 {
 		return err
 	}
-	waited := c.denied
-	c.denied = true
-	if !waited && askNodes(ctx) {
-		return nil
-	}
-	if len(c.last.missing) > 0 {
-		reason := fmt.Errorf("the nodes %v may lead shards of the range, and do not respond", c.last.missing)
-		err = &Error{Op: wire.OpScan, Kind: ErrUnavailable, Reason: reason}
-	}
-	return cmp.Or(ctx.Err(), err)
+	c.nodes = c.r.members()
+	c.askNodes(ctx, c.raiseOp(wire.Renewal{ListsLeaders: true}), silenceGrace) // for the keys that the caller may read
+	return c.probe(ctx, op, found)
 }
 
 // awaits reports whether a shard seems to have a quorum without the missing nodes.
@@ -105,5 +95,5 @@ func (all *nodeTimes) failedOver() bool {
 
 // coverAll reports whether the responses stand for all shards. A missing node may be the only voter of one, which no other node knows.
 func (all *nodeTimes) coverAll() bool {
-	return len(all.missing) == 0 || all.failedOver() && (all.leaders.Led == all.leaders.All || all.unlisted)
+	return len(all.missing) == 0 || all.failedOver() && (all.leaders.Led == all.leaders.Readable.Checksum() || all.unlisted)
 }

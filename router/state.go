@@ -27,7 +27,7 @@ type State struct {
 	Standby bool
 	// Missing is a node that has not contributed to the version and may be the only voter of a shard, or 0.
 	Missing base.StoreID
-	// Silent has the shards that have not responded. They may have writes that the version lacks, or later ones below it (T24).
+	// Silent has the shards that have not responded, or that the caller could not ask. They may have writes that the version lacks, or later ones below it (T24).
 	Silent wire.Spans
 	// Unconfirmed has Rows only in the token of a first page from a node of 0.7.0. Nothing may be read there before Router.Confirm.
 	Unconfirmed Read

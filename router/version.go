@@ -66,7 +66,6 @@ type choice struct {
 	trusted uint64         // the highest version that the Issuer confirms
 	last    nodeTimes      // the latest responses of the nodes
 	probed  bool           // the version is from probes
-	denied  bool           // the caller may not probe
 	visible uint64         // the lowest wire.NodeTime.Visible, if all nodes have responded
 }
 
@@ -97,7 +96,13 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 	case need.askLeader && !r.hasShards(ctx, spans, 2):
 		err = c.fromLeader(ctx)
 	case !c.suitsNodes(ctx) || !c.fromNodes(ctx):
-		err = c.ifDenied(ctx, c.fromProbes(ctx, true), c.fromNodes)
+		err = c.fromProbes(ctx, true)
+		if errors.Is(err, ErrDenied) && len(c.last.missing) == 0 { // a timestamp needs no grant
+			err = nil
+			if !c.fromNodes(ctx) {
+				err = c.fromProbes(ctx, true)
+			}
+		}
 	}
 	if err != nil {
 		return c, c.hideBoundary(err)
@@ -248,6 +253,9 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 	if !all.coverAll() {
 		all.floor = 0
 	}
+	if len(all.leaders.Followed)+len(all.leaders.Readable) > 0 { // the responses say nothing of the other keys, and the caller may not probe them
+		c.Silent = wire.Union(slices.Concat(c.Silent, c.spans.Without(all.leaders.Readable)))
+	}
 	c.last = all
 	return all
 }
@@ -320,7 +328,7 @@ func (c *choice) fromProbes(ctx context.Context, wholeNodes bool) (err error) {
 	probe := wire.ProbeOp(c.need.Shareable) // such a version follows the clocks
 	c.probed, c.Missing, c.floor = true, 0, math.MaxUint64
 	var stop func()
-	_, c.Silent, err = c.r.probeShards(ctx, c.spans, probe, optionalWaitTimeout, c.awaits, func(resp *wire.Response) {
+	err = c.probe(ctx, probe, func(resp *wire.Response) {
 		c.takeProbe(resp, wholeNodes)
 		if stop == nil { // the last shard may take longer than the first one keeps its history
 			stop = c.r.keepFirstPage(ctx, &c.State)

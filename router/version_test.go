@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"reflect"
 	"runtime"
 	"slices"
 	"sync/atomic"
@@ -23,6 +24,7 @@ type timestamps struct {
 	silentShard base.ShardID
 	loneShard   base.ShardID // has no replica on the nodes that respond
 	lastPeer    base.StoreID
+	unreadable  wire.Spans
 	oldNode     base.StoreID // runs 0.7.0
 	due, floor  uint64       // of probes
 	leader      base.StoreID // which the nodes follow until failover
@@ -38,7 +40,7 @@ func raisesOnly(op *wire.Op) bool {
 
 // leaders lets node 1 lead all shards after the failover, except for the lone one.
 func (s *timestamps) leaders(node base.StoreID, op *wire.Op) []byte {
-	l := wire.Leaders{All: allKeys().Checksum(), Followed: []base.StoreID{1}}
+	l := wire.Leaders{Readable: allKeys().Without(s.unreadable), Followed: []base.StoreID{1}}
 	switch renewal, _ := wire.RenewalOf(op); {
 	case !renewal.ListsLeaders, node == s.oldNode:
 		return nil
@@ -47,7 +49,7 @@ func (s *timestamps) leaders(node base.StoreID, op *wire.Op) []byte {
 	case node == 1:
 		for _, d := range s.shards {
 			if d.Shard != s.loneShard {
-				l.Led += allKeys().Within(d.Start, d.End).Checksum()
+				l.Led += l.Readable.Within(d.Start, d.End).Checksum()
 			}
 		}
 	}
@@ -184,13 +186,21 @@ func TestAChoiceOfManyShardsWaitsForAFailoverAndProbesOnlyIfNoneComes(t *testing
 	}
 }
 
-func TestAReaderThatMayNotProbeWaitsForAFailover(t *testing.T) {
-	for failover, want := range map[time.Duration]error{time.Second: nil, time.Hour: ErrUnavailable} {
+func TestAReaderProbesOnlyTheKeysThatItMayRead(t *testing.T) {
+	for name, c := range map[string]struct {
+		nodes  int
+		silent []base.StoreID
+	}{
+		"a node may lead":      {4, []base.StoreID{4}},
+		"two nodes are silent": {5, []base.StoreID{4, 5}},
+		"a large cluster":      {100, []base.StoreID{4, 5}},
+	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := &refusing{timestamps{world: newWorld(0, 1), nodes: 4, silent: []base.StoreID{4}, leader: 4}, wire.FlagDenied}
-			s.failover = time.Now().Add(failover)
-			if _, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{}); !errors.Is(err, want) {
-				t.Errorf("a failover after %s: %v, want %v", failover, err, want)
+			s := &refusing{timestamps{world: newWorld(0, 1), nodes: c.nodes, silent: c.silent, leader: 4}, wire.FlagDenied}
+			s.failover, s.unreadable = time.Now().Add(time.Hour), wire.Spans{{Start: key(1), End: base.UserEnd()}}
+			state, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{})
+			if err != nil || state.Version != 1000 || !reflect.DeepEqual(state.Silent, s.unreadable) {
+				t.Errorf("%s: version %d without %q: %v", name, state.Version, state.Silent, err)
 			}
 		})
 	}

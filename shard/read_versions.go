@@ -73,8 +73,8 @@ func (s *Store) timestamp(op *wire.Op) wire.Response {
 // leaders says who leads the replicas. A replica forgets its leader before it votes. So after a floor was raised, each vote either shows
 // here or carries that floor (T24).
 func (s *Store) leaders(readable *wire.Spans) (all wire.Leaders) {
-	keys, now := *cmp.Or(readable, &wire.Spans{wire.UserSpan(nil, nil)}), s.clock.Boot()
-	all.All = keys.Checksum()
+	all.Readable = *cmp.Or(readable, &wire.Spans{wire.UserSpan(nil, nil)})
+	now := s.clock.Boot()
 	for _, r := range s.replicas.unordered() {
 		l := *r.lead.Load()
 		if l.leader == 0 {
@@ -83,9 +83,9 @@ func (s *Store) leaders(readable *wire.Spans) (all wire.Leaders) {
 		if !slices.Contains(all.Followed, l.store) {
 			all.Followed = append(all.Followed, l.store)
 		}
-		if l.leads && (!s.hasLeases() || r.leaseAt(now) != nil) { // a leader that was paused may not know yet that it is deposed
+		if r.leaseAt(now) != nil { // without a lease, a leader may not know yet that it is deposed
 			d := r.desc.Load()
-			all.Led += keys.Within(d.Start, d.End).Checksum()
+			all.Led += all.Readable.Within(d.Start, d.End).Checksum()
 		}
 	}
 	return all

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"math"
@@ -137,15 +138,20 @@ func (t NodeTime) Encode() []byte {
 
 // Leaders follows the NodeTime in the response to a Renewal with ListsLeaders.
 type Leaders struct {
-	// All is the Spans.Checksum of the user keys that the caller may read. Led is that of the part which the node leads.
-	All, Led uint64
+	// Readable has the user keys that the caller may read. Led is the Spans.Checksum of the part that the node leads.
+	Readable Spans
+	Led      uint64
 	// Followed has the nodes that lead the node's replicas. 0 stands for any node.
 	Followed []base.StoreID
 }
 
 // Append appends the encoding to that of a NodeTime.
 func (l Leaders) Append(b []byte) []byte {
-	b = binary.AppendUvarint(binary.AppendUvarint(b, l.All), l.Led)
+	b = binary.AppendUvarint(binary.AppendUvarint(b, l.Led), uint64(len(l.Readable)))
+	for _, s := range l.Readable {
+		b = append(binary.AppendUvarint(b, uint64(len(s.Start))), s.Start...)
+		b = append(binary.AppendUvarint(b, uint64(len(s.End))), s.End...)
+	}
 	for _, node := range l.Followed {
 		b = binary.AppendUvarint(b, uint64(node))
 	}
@@ -154,12 +160,14 @@ func (l Leaders) Append(b []byte) []byte {
 
 // Add adds the Leaders in a response with a NodeTime, and reports whether it has any.
 func (l *Leaders) Add(resp *Response) bool {
-	in := Reader{Rest: resp.Payload[nodeTimeSize:]}
+	in := Reader{Rest: bytes.Clone(resp.Payload[nodeTimeSize:])}
 	if len(in.Rest) == 0 {
 		return false
 	}
-	l.All = in.Uvarint()
-	l.Led += in.Uvarint()
+	l.Led, l.Readable = l.Led+in.Uvarint(), nil
+	for n := in.Uvarint(); n > 0 && in.Err == nil; n-- {
+		l.Readable = append(l.Readable, Span{in.Bytes(), in.Bytes()})
+	}
 	for len(in.Rest) > 0 && in.Err == nil {
 		l.Followed = append(l.Followed, base.StoreID(in.Uvarint()))
 	}
