@@ -24,21 +24,7 @@ func (db *DB) Begin(ctx context.Context) (*Transaction, error) { return db.All()
 
 // Begin starts a transaction over keys of the Range, which sees every write that was acknowledged before the call. That takes two
 // round trips, and up to two more during writes or after an election. ctx applies to all reads of the transaction. If it has no deadline, WithTimeout applies to each request.
-//
-// A caller that may read only a part of the Range gets its version with its first read instead.
-func (r *Range) Begin(ctx context.Context) (*Transaction, error) {
-	tx := newTxn(ctx, r, true)
-	switch err := tx.openPast("begin", 0); {
-	case err == nil:
-		tx.tracker = tx.state.past.NewTracker()
-	case snapshotHelps(err):
-		tx.tracker = r.db.router.NewTracker()
-		tx.release = tx.tracker.KeepFor(ctx, wire.Spans{r.span()})
-	default:
-		return nil, err
-	}
-	return &Transaction{tx}, nil
-}
+func (r *Range) Begin(ctx context.Context) (*Transaction, error) { return r.begin(ctx, 0) }
 
 // BeginAt starts a transaction over any keys; see Range.BeginAt.
 func (db *DB) BeginAt(ctx context.Context, version uint64) (*Transaction, error) {
@@ -52,6 +38,10 @@ func (r *Range) BeginAt(ctx context.Context, version uint64) (*Transaction, erro
 	if version == 0 {
 		return nil, opError("begin", r.lo, fmt.Errorf("the version is 0: pass the ReadVersion of a transaction from Begin: %w", ErrInvalid))
 	}
+	return r.begin(ctx, version)
+}
+
+func (r *Range) begin(ctx context.Context, version uint64) (*Transaction, error) {
 	tx := newTxn(ctx, r, true)
 	if err := tx.openPast("begin", version); err != nil {
 		return nil, err
@@ -125,7 +115,7 @@ func (t *Transaction) Rollback() {
 func (db *DB) Read(ctx context.Context, fn func(tx *Txn) error) error { return db.All().Read(ctx, fn) }
 
 // Read is Begin, one run of fn, and Rollback, for a function that does not write. It may read any amount until ctx ends, and no writer
-// waits for it. If the caller may read only a part of the Range, Read uses a Snapshot.
+// waits for it.
 //
 // fn sees one state, which has every write that was acknowledged before the call. It has none that is sent after fn has begun, and
 // keeps the order of each client's writes. Of two writes that different clients send just before fn begins, it may have only the second.
@@ -134,19 +124,10 @@ func (r *Range) Read(ctx context.Context, fn func(tx *Txn) error) (err error) {
 	ctx, ob := r.db.observer.start(ctx, "read")
 	defer ob.end(&err)
 	tx := newTxn(ctx, r, false)
-	switch err := tx.openPast("read", 0); {
-	case err == nil:
-		defer tx.release()
-	case snapshotHelps(err):
-		s, release, err := r.shareState(ctx, wire.Spans{r.span()}, stateKind{})
-		if err != nil {
-			return err
-		}
-		defer release()
-		tx.setState(s)
-	default:
+	if err := tx.openPast("read", 0); err != nil {
 		return err
 	}
+	defer tx.release()
 	result := tx.run(fn)
 	return cmp.Or(tx.err, result)
 }

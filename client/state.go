@@ -126,17 +126,12 @@ func (r *Range) openState(ctx context.Context, spans wire.Spans, kind stateKind)
 	if !kind.lasting && !r.db.states.deniedLately() {
 		if s.past, err = r.db.router.OpenPast(ctx, s.spans, router.Need{Exact: true}); err == nil {
 			return s, nil
-		} else if !snapshotHelps(err) {
+		} else if !errors.Is(err, ErrDenied) && !errors.Is(err, router.ErrUnsettled) { // a snapshot needs rights only on the keys read
 			return nil, opError("read", r.lo, err)
 		}
 	}
 	s.snapshot, err = r.db.snapshot(ctx, s.spans, true)
 	return s, err
-}
-
-// snapshotHelps reports whether a read snapshot may succeed after an error of OpenPast. It needs rights only on the keys that are read.
-func snapshotHelps(err error) bool {
-	return errors.Is(err, ErrDenied) || errors.Is(err, router.ErrUnsettled)
 }
 
 // deniedLately reports whether a probe was denied a moment ago. More of them would only fill the audit log.

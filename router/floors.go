@@ -19,7 +19,7 @@ import (
 // So all nodes raise their floors to 104 before the reader responds, and sync a ceiling that outlasts a restart.
 //
 // If n2 does not respond, it may still be alive. But it can only lead a further shard by a vote, which carries the voter's floor. So it is
-// enough that the other nodes lead all shards, and that none of them follows n2. That is the case soon after a crash. Otherwise the
+// enough that the other nodes hold the leases of all shards, and that none follows n2. That is the case soon after a crash. Otherwise the
 // leader of each shard raises its floor as for a read (T19). The State refuses reads of the shards that neither way has covered.
 
 // failoverTimeout is how long a choice waits for the shards of a silent node to get new leaders. An attempt at that node must fit in.
@@ -62,14 +62,20 @@ func (c *choice) raiseNodes(ctx context.Context) bool {
 
 // probe sends op to the shards that are not Silent yet, and adds those that do not respond.
 func (c *choice) probe(ctx context.Context, op wire.Op, found func(*wire.Response)) error {
-	_, silent, err := c.r.probeShards(ctx, c.spans.Without(c.Silent), op, optionalWaitTimeout, c.awaits, found)
-	c.Silent = wire.Union(slices.Concat(c.Silent, silent))
-	if !errors.Is(err, ErrDenied) || c.last.listed || len(c.last.missing) == 0 {
+	once := func() error {
+		_, silent, err := c.r.probeShards(ctx, c.spans.Without(c.Silent), op, optionalWaitTimeout, c.awaits, found)
+		c.Silent = wire.Union(slices.Concat(c.Silent, silent))
+		return err
+	}
+	if err := once(); !errors.Is(err, ErrDenied) || !c.asked {
 		return err
 	}
 	c.nodes = c.r.members()
-	c.askNodes(ctx, c.raiseOp(wire.Renewal{ListsLeaders: true}), silenceGrace) // for the keys that the caller may read
-	return c.probe(ctx, op, found)
+	t := c.askNodes(ctx, c.raiseOp(wire.Renewal{ListsLeaders: true}), silenceGrace) // for the keys that the caller may read
+	if c.Version == 0 && len(t.missing) < len(c.nodes) {
+		c.takeTimes(t) // there may be none
+	}
+	return once()
 }
 
 // awaits reports whether a shard seems to have a quorum without the missing nodes.
@@ -90,7 +96,7 @@ func (c *choice) awaits(d *base.Descriptor) bool {
 // failedOver reports whether one node is missing, and no replica of the others follows it or lacks a leader.
 func (all *nodeTimes) failedOver() bool {
 	followed := all.leaders.Followed
-	return all.listed && len(all.missing) == 1 && !slices.Contains(followed, all.missing[0]) && !slices.Contains(followed, 0)
+	return all.asksLeaders && len(all.missing) == 1 && !slices.Contains(followed, all.missing[0]) && !slices.Contains(followed, 0)
 }
 
 // coverAll reports whether the responses stand for all shards. A missing node may be the only voter of one, which no other node knows.

@@ -35,6 +35,8 @@ type State struct {
 	earlier uint64 // no write up to this version follows one that the state lacks (T23); may be 0
 }
 
+var errSilentShard = errors.New("when the read began, the shard did not respond or the caller had no grant on it: begin again")
+
 // when says which rows one request returns. The zero value stands for the present ones.
 type when struct {
 	mode   wire.PastMode
@@ -112,5 +114,5 @@ func (r *Router) check(s *State, key, end []byte, lag wire.Lag, flags uint8) err
 	if complete && !s.Silent.Meets(wire.Spans{keys}) {
 		return nil
 	}
-	return &Error{Op: wire.OpGet, Key: key, Kind: ErrUnavailable, Reason: errors.New("the shard did not respond when the transaction began")}
+	return &Error{Op: wire.OpGet, Key: key, Kind: ErrUnavailable, Reason: errSilentShard}
 }

@@ -5,10 +5,8 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"runtime"
 	"sync"
 	"time"
-	"weak"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
@@ -64,19 +62,6 @@ func (p *Past) NewTracker() *Tracker {
 
 // Keep has the nodes keep the history of the Tracker's version until stop is called. They keep some seconds anyway.
 func (t *Tracker) Keep() (stop func()) { return t.r.renew(nil, wire.Renewal{}, t.Version).stop }
-
-// KeepFor is Keep at the nodes of some spans, in a cluster of any size. It also ends when the Tracker is garbage collected.
-func (t *Tracker) KeepFor(ctx context.Context, spans wire.Spans) (stop func()) {
-	tracker := weak.Make(t)
-	k := t.r.renew(t.r.nodesOf(ctx, spans), wire.Renewal{}, func() uint64 {
-		if t := tracker.Value(); t != nil {
-			return t.Version()
-		}
-		return 0
-	})
-	runtime.AddCleanup(t, (*renewer).abandon, k)
-	return k.stop
-}
 
 // Version returns the version at which all reads so far hold. It is 0 before the first read.
 func (t *Tracker) Version() uint64 { return t.next().at }

@@ -15,7 +15,7 @@ import (
 // How a read gets its State (docs/design/atomic.md#choosing-the-version). Every version begins as a choice, from one of three sources:
 //
 //   - The nodes. An acknowledged write is in the logs of a quorum. So the highest timestamp of all nodes but one includes it, unless that
-//     node is the only voter of its shard (T12). The others rule that out by showing that they lead all shards.
+//     node is the only voter of its shard (T12). The others rule that out by showing that they hold the leases of all shards.
 //   - Probes of the leaders, if the nodes do not suffice, or if the range has fewer shards than a large cluster has nodes.
 //   - The results of reads of the present, which the caller needs anyway. Such a version needs no floors: its reader has all its rows
 //     before it responds, stays in one shard, or confirms its reads at the end.
@@ -64,7 +64,8 @@ type choice struct {
 	nodes   []base.StoreID // that may lead the spans, and have their history; see nodesToAsk
 	floor   uint64         // all later writes of the spans get higher versions
 	trusted uint64         // the highest version that the Issuer confirms
-	last    nodeTimes      // the latest responses of the nodes
+	last    nodeTimes      // the latest round of requests to the nodes
+	asked   bool           // there is such a round
 	probed  bool           // the version is from probes
 	visible uint64         // the lowest wire.NodeTime.Visible, if all nodes have responded
 }
@@ -84,7 +85,13 @@ func (r *Router) FindState(ctx context.Context, span wire.Span, need Need) (Stat
 func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choice, error) {
 	if version := need.Version; version != 0 {
 		c, err := r.choose(ctx, spans, Need{}) // a node with a slow clock needs to know who can confirm the version
+		raised := max(c.Version, c.floor)
 		c.Version, c.Due, c.earlier = version, min(c.Due, dueOf(version)), wire.NoChange
+		if err == nil && version > raised { // the other reader may have had other shards
+			if err = c.hideBoundary(c.raiseFloors(ctx)); errors.Is(err, ErrInvalid) {
+				err = nil // the reads report a version in the future
+			}
+		}
 		return c, err
 	}
 	c := r.newChoice(spans)
@@ -97,7 +104,7 @@ func (r *Router) choose(ctx context.Context, spans wire.Spans, need Need) (*choi
 		err = c.fromLeader(ctx)
 	case !c.suitsNodes(ctx) || !c.fromNodes(ctx):
 		err = c.fromProbes(ctx, true)
-		if errors.Is(err, ErrDenied) && len(c.last.missing) == 0 { // a timestamp needs no grant
+		if errors.Is(err, ErrDenied) && !c.asked { // a timestamp needs no grant
 			err = nil
 			if !c.fromNodes(ctx) {
 				err = c.fromProbes(ctx, true)
@@ -199,8 +206,8 @@ type nodeTimes struct {
 	standby bool
 	missing []base.StoreID // if there are any, Visible is 0, and so is floor unless the others cover all shards
 	leaders wire.Leaders
-	// listed says that the request has asked for the leaders, and unlisted that a response has none, as from a node of 0.7.0.
-	listed, unlisted bool
+	// If the request asks for the leaders, listed says that a response has them, and unlisted that one has none, as from a node of 0.7.0.
+	asksLeaders, listed, unlisted bool
 }
 
 // askNodes sends a request of the mode Timestamp to the nodes. It waits for the last ones at least for grace, and not at all for one that
@@ -213,7 +220,7 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 	nodes, raises := c.nodesToAsk(ctx), op.At != 0
 	all := nodeTimes{Wall: math.MaxUint64, Visible: math.MaxUint64, floor: math.MaxUint64, missing: slices.Clone(nodes)}
 	renewal, _ := wire.RenewalOf(&op)
-	all.listed = renewal.ListsLeaders
+	all.asksLeaders = renewal.ListsLeaders
 	began, responses, pending := time.Now(), make(chan response, len(nodes)), 0
 	skipped := slices.IndexFunc(nodes, func(n base.StoreID) bool { return c.r.shunned.has(n) && !slices.Contains(c.last.leaders.Followed, n) })
 	for i, node := range nodes {
@@ -253,10 +260,10 @@ func (c *choice) askNodes(ctx context.Context, op wire.Op, grace time.Duration) 
 	if !all.coverAll() {
 		all.floor = 0
 	}
-	if len(all.leaders.Followed)+len(all.leaders.Readable) > 0 { // the responses say nothing of the other keys, and the caller may not probe them
+	if all.listed { // the responses say nothing of the other keys, and the caller may not probe them
 		c.Silent = wire.Union(slices.Concat(c.Silent, c.spans.Without(all.leaders.Readable)))
 	}
-	c.last = all
+	c.last, c.asked = all, true
 	return all
 }
 
@@ -272,7 +279,8 @@ func (all *nodeTimes) add(node base.StoreID, op *wire.Op, resp *wire.Response) b
 	all.Logged, all.LastPeer = max(all.Logged, t.Logged), max(all.LastPeer, t.LastPeer)
 	all.Wall, all.Visible = min(all.Wall, t.Wall), min(all.Visible, t.Visible)
 	all.floor, all.standby = min(all.floor, t.FloorAfter(op)), all.standby || isStandby(resp.Flags)
-	all.unlisted = !all.leaders.Add(resp) || all.unlisted
+	lists := all.leaders.Add(resp)
+	all.listed, all.unlisted = all.listed || lists, all.unlisted || !lists
 	all.missing = slices.DeleteFunc(all.missing, func(n base.StoreID) bool { return n == node })
 	return true
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"reflect"
-	"runtime"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -188,15 +187,17 @@ func TestAChoiceOfManyShardsWaitsForAFailoverAndProbesOnlyIfNoneComes(t *testing
 
 func TestAReaderProbesOnlyTheKeysThatItMayRead(t *testing.T) {
 	for name, c := range map[string]struct {
-		nodes  int
-		silent []base.StoreID
+		nodes    int
+		silent   []base.StoreID
+		lastPeer base.StoreID
 	}{
-		"a node may lead":      {4, []base.StoreID{4}},
-		"two nodes are silent": {5, []base.StoreID{4, 5}},
-		"a large cluster":      {100, []base.StoreID{4, 5}},
+		"a node may lead":      {4, []base.StoreID{4}, 0},
+		"two nodes are silent": {5, []base.StoreID{4, 5}, 0},
+		"a large cluster":      {100, []base.StoreID{4, 5}, 0},
+		"a node is unknown":    {3, nil, 4},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := &refusing{timestamps{world: newWorld(0, 1), nodes: c.nodes, silent: c.silent, leader: 4}, wire.FlagDenied}
+			s := &refusing{timestamps{world: newWorld(0, 1), nodes: c.nodes, silent: c.silent, lastPeer: c.lastPeer, leader: 4}, wire.FlagDenied}
 			s.failover, s.unreadable = time.Now().Add(time.Hour), wire.Spans{{Start: key(1), End: base.UserEnd()}}
 			state, err := New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{})
 			if err != nil || state.Version != 1000 || !reflect.DeepEqual(state.Silent, s.unreadable) {
@@ -210,6 +211,7 @@ func TestAReaderProbesOnlyTheKeysThatItMayRead(t *testing.T) {
 type elected struct {
 	timestamps
 	wall, ceiling uint64
+	trusts        uint64 // at least
 	floors        map[base.StoreID]uint64
 }
 
@@ -221,6 +223,7 @@ func (s *elected) Send(_ context.Context, to base.StoreID, op *wire.Op, done fun
 	if op.Issuer == 1 {
 		t.Trusted = s.ceiling + 1
 	}
+	t.Trusted = max(t.Trusted, s.trusts)
 	if op.At <= t.Trusted {
 		s.floors[to] = max(s.floors[to], op.At)
 	}
@@ -307,6 +310,20 @@ func TestOnlyALoggedOrCoveredFloorSavesTheRaise(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The other reader may have raised the floors of other shards only.
+func TestABorrowedVersionRaisesTheFloors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &elected{wall: 100 * wire.TimestampSecond, ceiling: 104 * wire.TimestampSecond, floors: map[base.StoreID]uint64{}}
+		s.world, s.nodes, s.trusts = newWorld(0, 1), 3, 105*wire.TimestampSecond
+		testutil.Result(New(Config{Directory: s, Sender: s}).FindState(t.Context(), allKeys()[0], Need{Version: s.trusts}))(t)
+		for _, node := range s.Members() {
+			if s.floors[node] < s.trusts {
+				t.Errorf("%s has the floor %d", node, s.floors[node])
+			}
+		}
+	})
 }
 
 func TestAReaderThatMayNotProbeAsksAllNodes(t *testing.T) {
@@ -404,21 +421,5 @@ func TestProbesWaitForTheShardsThatHaveAQuorum(t *testing.T) {
 		if len(state.Silent) != 1 || string(state.Silent[0].End) != string(s.shards[healthy].Start) {
 			t.Errorf("%q are silent", state.Silent)
 		}
-	})
-}
-
-func TestATrackerRenewsAtTheNodesOfItsSpansInALargeCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := &timestamps{world: newWorld(0, 1), nodes: 1000}
-		r := New(Config{Directory: s, Sender: s})
-		tracker := r.NewTracker()
-		stop := tracker.KeepFor(t.Context(), allKeys())
-		synctest.Sleep(wire.FirstRenewal)
-		stop()
-		time.Sleep(time.Minute)
-		if want := len(r.nodesOf(t.Context(), allKeys())); want == 0 || s.asked.Load() != int64(want) {
-			t.Errorf("%d renewals, want %d", s.asked.Load(), want)
-		}
-		runtime.KeepAlive(tracker)
 	})
 }

@@ -83,7 +83,8 @@ func (s *Store) leaders(readable *wire.Spans) (all wire.Leaders) {
 		if !slices.Contains(all.Followed, l.store) {
 			all.Followed = append(all.Followed, l.store)
 		}
-		if r.leaseAt(now) != nil { // without a lease, a leader may not know yet that it is deposed
+		// Without a lease, a leader may not know yet that it is deposed. And it may have given keys away in a split that it has to apply.
+		if held := r.leaseAt(now); held != nil && r.applied.Load() >= max(held.first, min(r.commit.Load(), r.worker.boundary.Load())) {
 			d := r.desc.Load()
 			all.Led += all.Readable.Within(d.Start, d.End).Checksum()
 		}

@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
@@ -574,6 +575,8 @@ type tracked struct {
 // trackedEntries are the tracked entries of a replica, in the order in which they were proposed. Its worker owns them.
 type trackedEntries struct {
 	tracked []*tracked
+	// boundary is the index of the last boundary command among them. Other goroutines may read it.
+	boundary atomic.Uint64
 }
 
 // track remembers an entry that was just proposed, so that bindTracked finds it in the Ready of this step.
@@ -617,6 +620,8 @@ func (l *trackedEntries) bindTracked(shard base.ShardID, ents []raftpb.Entry, ld
 				t.index, t.term = ents[i].Index, ents[i].Term
 				if t.conf {
 					ld.confIndex = t.index
+				} else if isBoundary(&ents[i]) {
+					l.boundary.Store(t.index)
 				}
 			}
 		}

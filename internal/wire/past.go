@@ -138,7 +138,7 @@ func (t NodeTime) Encode() []byte {
 
 // Leaders follows the NodeTime in the response to a Renewal with ListsLeaders.
 type Leaders struct {
-	// Readable has the user keys that the caller may read. Led is the Spans.Checksum of the part that the node leads.
+	// Readable has the user keys that the caller may read. Led is the Spans.Checksum of the part whose leases the node holds.
 	Readable Spans
 	Led      uint64
 	// Followed has the nodes that lead the node's replicas. 0 stands for any node.

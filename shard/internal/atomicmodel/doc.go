@@ -43,7 +43,7 @@
 // the history is never lost (T13). Nodes accept any version of a read, and a reader gives up where
 // the product would go on without a silent shard. No shard has only one voter, so the nodes need not show that they lead all shards.
 // T23 is checked without intents. An opening and a scan of stamped keys take one step. Claims, which only serve fairness, counters,
-// and the Begin of a caller that may read only a part of its range are left out.
+// and grants are left out.
 //
 // SHARDD_WALKS=n sets the number of walks, SHARDD_SEED=n runs one, SHARDD_TRACE=1 shows all of one that failed.
 package atomicmodel
