@@ -32,6 +32,8 @@ import (
 type lease struct {
 	term  uint64
 	first uint64 // index of the term's first entry: there is no lease before it is applied (V3)
+	// boundary is the index of the leader's last split or merge, if it may not be applied yet.
+	boundary uint64
 	// halves are the voters of the configuration, two lists in a joint one: a majority of each has to be counted.
 	halves [2]leaseHalf
 }
@@ -171,7 +173,7 @@ func (w *worker) publishLease(r *replica) {
 		r.lease.Store(nil) // V13
 		return
 	}
-	l := &lease{term: ld.term, first: ld.first}
+	l := &lease{term: ld.term, first: ld.first, boundary: rw.pendingBoundary()}
 	rw.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if base.ReplicaID(id) == r.id || pr.Match < ld.first {
 			return // it may not have this leader's log yet

@@ -615,6 +615,9 @@ func (w *worker) ready(r *replica) bool {
 	writes := w.bind(r, rd.Entries)
 	if len(rw.tracked) > 0 {
 		rw.bindTracked(r.shard, rd.Entries, &rw.leading)
+		if l := r.lease.Load(); l != nil && l.boundary < rw.pendingBoundary() {
+			w.publishLease(r)
+		}
 	}
 	w.publishLeader(r, &rd)
 	if rw.leads && len(rd.Entries) > 0 {

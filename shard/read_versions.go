@@ -84,7 +84,7 @@ func (s *Store) leaders(readable *wire.Spans) (all wire.Leaders) {
 			all.Followed = append(all.Followed, l.store)
 		}
 		// Without a lease, a leader may not know yet that it is deposed. And it may have given keys away in a split that it has to apply.
-		if held := r.leaseAt(now); held != nil && r.applied.Load() >= max(held.first, min(r.commit.Load(), r.worker.boundary.Load())) {
+		if held := r.leaseAt(now); held != nil && r.applied.Load() >= max(held.first, min(r.commit.Load(), held.boundary)) {
 			d := r.desc.Load()
 			all.Led += all.Readable.Within(d.Start, d.End).Checksum()
 		}

@@ -6,7 +6,6 @@ import (
 	"math"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
@@ -575,12 +574,20 @@ type tracked struct {
 // trackedEntries are the tracked entries of a replica, in the order in which they were proposed. Its worker owns them.
 type trackedEntries struct {
 	tracked []*tracked
-	// boundary is the index of the last boundary command among them. Other goroutines may read it.
-	boundary atomic.Uint64
 }
 
 // track remembers an entry that was just proposed, so that bindTracked finds it in the Ready of this step.
 func (l *trackedEntries) track(t *tracked) { l.tracked = append(l.tracked, t) }
+
+// pendingBoundary returns the index of the last boundary command that is in the log and not applied yet, or 0.
+func (l *trackedEntries) pendingBoundary() (index uint64) {
+	for _, t := range l.tracked {
+		if t.decided && !t.conf {
+			index = max(index, t.index)
+		}
+	}
+	return index
+}
 
 // trackedID returns the id under which a tracked entry was proposed, or 0 for client writes and raft's own entries.
 func trackedID(e *raftpb.Entry) uint64 {
@@ -620,8 +627,6 @@ func (l *trackedEntries) bindTracked(shard base.ShardID, ents []raftpb.Entry, ld
 				t.index, t.term = ents[i].Index, ents[i].Term
 				if t.conf {
 					ld.confIndex = t.index
-				} else if isBoundary(&ents[i]) {
-					l.boundary.Store(t.index)
 				}
 			}
 		}
